@@ -49,6 +49,12 @@ class Rng:
     def pick(self, options: Sequence[T]) -> T:
         return options[self.random_below(len(options))]
 
+    def flip_coin(self) -> bool:
+        return self.random_below(2) == 1
+
+    def one_in(self, times: int) -> bool:
+        return self.random_below(times) == 0
+
     def mostly(self, usual: Any, *rare: Any) -> Any:
         """Return `usual`, or one time in six one of the `rare` values."""
         return self.pick(rare) if rare and not self.random_below(6) else usual

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from pinfold.core import answers, commands, reports
 from pinfold.core.directory import Directory
+from pinfold.core.directory.state import Node
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
@@ -13,7 +14,9 @@ from pinfold.core.ids import (
     INCOMING,
     SLOT_BYTES,
     WRITING,
+    CopyId,
     GroupId,
+    HoldId,
     MovePolicy,
     NodeName,
     Reason,
@@ -28,6 +31,9 @@ from pinfold.verify.simulator.config import STORE
 from pinfold.verify.simulator.model import SPECS
 from pinfold.verify.simulator.probes import PROBE
 from pinfold.verify.simulator.walker import Walker
+
+FEW_WAITERS: Final = 8
+"""The highest limit on waiters that an episode fills."""
 
 
 def finish_work(walk: Walker, key: GroupId, failure: Reason = Reason.NONE) -> None:
@@ -63,12 +69,17 @@ def _pick_target(walk: Walker, key: GroupId) -> NodeName:
 
 def _send_inventory(walk: Walker, name: NodeName) -> None:
     entries = [
-        reports.InventoryEntry(c.id, Condition.VERIFIED, walk.find_manifest(g), c.tier, c.slots)
-        for g, c in sorted(walk.list_copies(name), key=lambda each: each[1].id)
-        if c.role is not FREEING
+        reports.InventoryEntry(
+            copy.id, Condition.VERIFIED, walk.find_manifest(group), copy.tier, copy.slots
+        )
+        for group, copy in walk.list_copies_by_id(name)
+        if copy.role is not FREEING
     ]
-    head = walk.stamp(walk.state.nodes[name])
-    walk.step(reports.Inventory(*head, 10**6 + len(walk.taken), 0, 1, tuple(entries), run_slots=3))
+    stamp = walk.stamp(walk.state.nodes[name])
+    inventory = reports.Inventory(
+        *stamp, walk.next_snapshot, part=0, parts=1, entries=tuple(entries), run_slots=3
+    )
+    walk.step(inventory)
 
 
 def _pass_time(walk: Walker, duration_ms: int) -> None:
@@ -97,24 +108,35 @@ def share_prefix_pins(walk: Walker) -> None:
     items = rng.pick(others), commands.PinPrefix(keys, "r", prefix=False), rng.pick(others)
     answer = walk.send(sessions[0], commands.Batch(items[rng.random_below(2) :]))
     holds = [each.hold for each in getattr(answer, "items", ()) if hasattr(each, "hold")]
-    for _ in range(5 if holds else 0):
-        if not rng.random_below(3):
-            for copy in list_readable(walk.state, rng.pick(keys)):
-                walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
-        releases = [
-            commands.Unpin(
-                holds[0]._replace(ordinal=rng.random_below(6)), rng.pick((1, 1, 2, 3, 4))
-            )
-            for _ in range(6)
-        ]
-        releases += [commands.Unpin(holds[0]._replace(ordinal=at), 2) for at in range(5)]
-        for release in releases:
-            release.parts = release.parts if _is_defined(walk, sessions[0], release) else 1
-            walk.dry_run(rng.pick(sessions), release)
-        walk.send(rng.pick(sessions), releases[0])
+    if holds:
+        for _ in range(5):
+            if rng.one_in(3):
+                _lose_group(walk, rng.pick(keys))
+            _release_range(walk, sessions, holds[0])
     _check_response_limits(walk, sessions[0], keys[0])
     for session in sessions:
-        walk.step(rng.pick((commands.KeepAlive, commands.CloseSession))(PROBE, walk.token, session))
+        kind = rng.pick((commands.KeepAlive, commands.CloseSession))
+        walk.step(kind(PROBE, walk.token, session))
+
+
+def _lose_group(walk: Walker, key: GroupId) -> None:
+    for copy in list_readable(walk.state, key):
+        walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
+
+
+def _release_range(walk: Walker, sessions: list[SessionId], hold: HoldId) -> None:
+    """Dry-run the release of many ranges of the holds of one batch, and then release one."""
+    rng = walk.rng
+    releases = []
+    for _ in range(6):
+        first = hold._replace(ordinal=rng.random_below(6))
+        releases.append(commands.Unpin(first, parts=rng.pick((1, 1, 2, 3, 4))))
+    releases += [commands.Unpin(hold._replace(ordinal=ordinal), parts=2) for ordinal in range(5)]
+    for release in releases:
+        if not _is_defined(walk, sessions[0], release):
+            release.parts = 1
+        walk.dry_run(rng.pick(sessions), release)
+    walk.send(rng.pick(sessions), releases[0])
 
 
 def _check_response_limits(walk: Walker, number: SessionId, key: GroupId) -> None:
@@ -134,7 +156,7 @@ def _check_response_limits(walk: Walker, number: SessionId, key: GroupId) -> Non
 def _is_defined(walk: Walker, session: SessionId, release: commands.Unpin) -> bool:
     """Return False for a range that reaches the lost holds of another item of its batch."""
     named = walk.model.holds.list_named(session, release) if walk.model else {}
-    return all(release.hold.ordinal in hold.granted for hold in named.values() if hold.unaware)
+    return all(release.hold.ordinal in hold.granted for hold in named.values() if hold.is_lost)
 
 
 def load_from_store(walk: Walker) -> None:
@@ -146,25 +168,33 @@ def load_from_store(walk: Walker) -> None:
     key = _pick_readable(walk)
     session = walk.pick_session()
     walk.send(
-        session, commands.Move(key, STORE, True, deadline_ms=rng.pick((0, 500, 1_000, 2_000)))
+        session,
+        commands.Move(key, STORE, allow_pinned=True, deadline_ms=rng.pick((0, 500, 1_000, 2_000))),
     )
     finish_work(walk, key)
-    for last in range(2 if any(copy.store for copy in list_readable(walk.state, key)) else 0):
-        near = rng.mostly(_pick_target(walk, key), STORE, "")
-        holds = commands.Pin(key, near=near), commands.Ref(key), commands.Move(key, near, True)
-        walk.send(session, rng.pick((*holds, commands.Replicate(key, near))))
-        walk.step(commands.Await(PROBE, walk.token, "loaded", key, node=near, timeout_ms=500))
-        walk.step(Tick())
-        finish_work(
-            walk,
-            key,
-            rng.pick((Reason.NONE, Reason.LOST, *[Reason.NONE if last else Reason.FAILED] * 2)),
-        )
-    if rng.random_below(2):
+    if any(copy.store for copy in list_readable(walk.state, key)):
+        _load(walk, session, key, usual_failure=Reason.FAILED)
+        _load(walk, session, key, usual_failure=Reason.NONE)
+    if rng.flip_coin():
         walk.send(session, rng.pick((commands.Evict(key), commands.Ref(key))))
         _pass_time(walk, walk.config.scan_ms)
         for _ in range(2):
             _answer_scan(walk, key)
+
+
+def _load(walk: Walker, session: SessionId, key: GroupId, usual_failure: Reason) -> None:
+    rng = walk.rng
+    near = rng.mostly(_pick_target(walk, key), STORE, "")
+    bodies = (
+        commands.Pin(key, near=near),
+        commands.Ref(key),
+        commands.Move(key, near, allow_pinned=True),
+        commands.Replicate(key, near),
+    )
+    walk.send(session, rng.pick(bodies))
+    walk.step(commands.Await(PROBE, walk.token, "loaded", key, node=near, timeout_ms=500))
+    walk.step(Tick())
+    finish_work(walk, key, rng.pick((Reason.NONE, Reason.LOST, usual_failure, usual_failure)))
 
 
 def disturb_move(walk: Walker) -> None:
@@ -175,26 +205,15 @@ def disturb_move(walk: Walker) -> None:
     if rng.mostly(True, False):
         walk.send(session, commands.Replicate(key, NodeName(""), copies=rng.pick((0, 2))))
         finish_work(walk, key)
-    walk.send(session, commands.Move(key, _pick_target(walk, key), True))
-    for copy in [each for each in walk.state.copies.get(key, ()) if rng.random_below(3)]:
+    walk.send(session, commands.Move(key, _pick_target(walk, key), allow_pinned=True))
+    victims = [copy for copy in walk.state.copies.get(key, ()) if not rng.one_in(3)]
+    for copy in victims:
         node = walk.state.nodes.get(copy.node)
-        fault = rng.random_below(3)
-        if node and fault == 0:
-            walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
-            walk.send(
-                session, rng.pick((commands.Pin(key), commands.Create(walk.state.groups[key].spec)))
-            )
-            head = node.name, node.boot, node.address, node.capacity, (), node.stores
-            walk.step(reports.Register(*head, cluster=walk.state.cluster))
-            _send_inventory(walk, node.name)
-        elif node and fault == 1:
-            walk.report(copy.node, reports.TierChanged(copy.id, Tier.SSD))
-            walk.step(commands.Locate(PROBE, walk.token, (key,)))
-            symptom = reports.Symptom(reports.Part.DISK, "", "", rng.mostly(True, False))
-            walk.step(reports.Heartbeat(*walk.stamp(node), symptoms=(symptom,)))
-            put = commands.Create(walk.state.groups[key].spec, wait=True)
-            walk.dry_run(session, commands.Pin(key))
-            walk.send(session, rng.pick((commands.Pin(key), commands.PinPrefix((key,)), put)))
+        fault = rng.pick(("outage", "disk", "loss"))
+        if node and fault == "outage":
+            _use_during_outage(walk, session, key, node)
+        elif node and fault == "disk":
+            _use_on_failing_disk(walk, session, key, node, copy.id)
         else:
             walk.report(copy.node, reports.CopyLost(copy.id, Reason.LOST))
     if group := walk.state.groups.get(key):
@@ -206,6 +225,34 @@ def disturb_move(walk: Walker) -> None:
             session, rng.pick((*cancels, commands.Ref(key), commands.Replicate(key, NodeName(""))))
         )
     finish_work(walk, key, rng.pick((Reason.NONE, Reason.FAILED)))
+
+
+def _use_during_outage(walk: Walker, session: SessionId, key: GroupId, node: Node) -> None:
+    walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
+    put = commands.Create(walk.state.groups[key].spec)
+    walk.send(session, walk.rng.pick((commands.Pin(key), put)))
+    register = reports.Register(
+        node.name,
+        node.boot,
+        node.address,
+        node.capacity,
+        stores=node.stores,
+        cluster=walk.state.cluster,
+    )
+    walk.step(register)
+    _send_inventory(walk, node.name)
+
+
+def _use_on_failing_disk(
+    walk: Walker, session: SessionId, key: GroupId, node: Node, copy: CopyId
+) -> None:
+    walk.report(node.name, reports.TierChanged(copy, Tier.SSD))
+    walk.step(commands.Locate(PROBE, walk.token, (key,)))
+    symptom = reports.Symptom(reports.Part.DISK, "", "", unreadable=walk.rng.mostly(True, False))
+    walk.step(reports.Heartbeat(*walk.stamp(node), symptoms=(symptom,)))
+    put = commands.Create(walk.state.groups[key].spec, wait=True)
+    walk.dry_run(session, commands.Pin(key))
+    walk.send(session, walk.rng.pick((commands.Pin(key), commands.PinPrefix((key,)), put)))
 
 
 def purge_held_group(walk: Walker) -> None:
@@ -226,7 +273,7 @@ def put_under_pressure(walk: Walker) -> None:
     rng = walk.rng
     session = walk.pick_session()
     key = _pick_readable(walk)
-    if rng.random_below(2):
+    if rng.flip_coin():
         slots = sum(c.slots for g, c in walk.list_copies() if g.spec.key.tenant == "t")
         quota = max(3, slots + rng.random_below(3)) * SLOT_BYTES
         walk.send(session, commands.SetLimits("t", quota_bytes=quota, records=rng.pick((3, 50))))
@@ -236,12 +283,12 @@ def put_under_pressure(walk: Walker) -> None:
         walk.send(session, commands.Move(key, STORE))
         for node in walk.list_live_nodes():
             free = max(0, node.capacity - max(3, walk.state.used.get(node.name, 0)))
-            symptoms = (reports.Symptom(reports.Part.STORE, STORE, ""),) * rng.random_below(2)
-            tiers = (reports.TierFill(Tier.DRAM, node.capacity, 0, free),)
+            symptoms = (reports.Symptom(reports.Part.STORE, STORE, ""),) if rng.flip_coin() else ()
+            tiers = (reports.TierFill(Tier.DRAM, node.capacity, quarantined=free),)
             walk.step(reports.Heartbeat(*walk.stamp(node), tiers, symptoms=symptoms))
-    if not rng.random_below(3):
+    if rng.one_in(3):
         walk.send(session, commands.Pin(key))
-        walk.send(session, commands.Move(key, _pick_target(walk, key), True))
+        walk.send(session, commands.Move(key, _pick_target(walk, key), allow_pinned=True))
     chain = SPECS[rng.pick((0, 12, 24)) :][:5]
     walk.step(commands.Locate(PROBE, walk.token, tuple([each.group for each in chain]), chain=True))
     for spec in chain:
@@ -275,9 +322,11 @@ def reach_limits(walk: Walker) -> None:
         limit = walk.rng.pick((config.list_max + extra, 1 - extra))
         walk.step(commands.ListGroups(PROBE, walk.token, limit=limit))
     group = _pick_readable(walk)
-    for _ in range(
-        config.waiters_max + 1 - len(walk.state.waiters) if config.waiters_max < 9 else 0
-    ):
+    if config.waiters_max > FEW_WAITERS:
+        return
+    free_places = config.waiters_max - len(walk.state.waiters)
+    for _ in range(free_places + 1):
+        # Waits for loads are refused shortly before the limit.
         if len(walk.state.waiters) + 2 >= config.waiters_max:
             walk.step(commands.Await(PROBE, walk.token, "loaded", group))
         walk.step(commands.Await(PROBE, walk.token, "gone", group, timeout_ms=1))
@@ -288,7 +337,7 @@ def restart_during_cleanup(walk: Walker) -> None:
     number = walk.pick_session()
     nodes = walk.list_live_nodes()
     walk.step(commands.CloseSession(walk.state.sessions[number].client, walk.token, number))
-    if nodes[1:] and walk.rng.mostly(True, False):
+    if len(nodes) > 1 and walk.rng.mostly(True, False):
         node = max(nodes, key=lambda each: len(walk.list_copies(each.name)))
         walk.step(reports.Heartbeat(*walk.stamp(node), last=True))
     walk.restart()

@@ -5,12 +5,12 @@ The drill invents the writes of a lost history, so it does not use the reference
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pinfold.core import commands, orders, reports
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
-from pinfold.core.directory.state import Node
+from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.effects import Ready
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
@@ -30,6 +30,14 @@ NODES: Final = (NodeName("n1"), NodeName("n2"))
 STEPS_MAX: Final = 250
 
 
+class Content(NamedTuple):
+    """A content of a key at one location."""
+
+    group: GroupId
+    manifest: bytes
+    location: NodeName
+
+
 class RecoveryDrill(Walker):
     def __init__(self, directory: Directory, rng: Rng) -> None:
         super().__init__(
@@ -41,7 +49,7 @@ class RecoveryDrill(Walker):
         self.numbers = dict.fromkeys(NODES, 0)
 
     def run(self) -> None:
-        if not self.rng.random_below(3):
+        if self.rng.one_in(3):
             self.send(self.pick_session(), commands.Purge(self.rng.pick("tu")))
         node = self._register(NodeName("n5"))
         self._write_files()
@@ -57,8 +65,15 @@ class RecoveryDrill(Walker):
         return ready
 
     def _register(self, name: NodeName) -> Node:
-        head = name, "drill", Peer(f"node/{name}"), self.rng.mostly(99, 2), (), self.stores
-        self.step(reports.Register(*head, cluster=self.state.cluster))
+        register = reports.Register(
+            name,
+            boot="drill",
+            address=Peer(f"node/{name}"),
+            capacity=self.rng.mostly(99, 2),
+            stores=self.stores,
+            cluster=self.state.cluster,
+        )
+        self.step(register)
         node = self.state.nodes.get(name)
         require(node and node.alive, "LIVE-1", f"{name} cannot register")
         return self.state.nodes[name]
@@ -81,59 +96,96 @@ class RecoveryDrill(Walker):
         in_runs = self.state.runs_of
         alone = [g.spec for g in self.state.groups.values() if g.spec.chunks[0] not in in_runs]
         specs = [rng.pick([SPECS[0], *alone]) for _ in NODES]
-        for at in range(1, 7):
+        for number in range(1, 7):
             spec = rng.pick([*specs, evolve(SPECS[-1], ttl_ms=9_000)])
-            new = bytes([at])
-            key = CopyId(0, self.state.meta.revision + at, rng.mostly(0, 2))
-            write(
-                rng.pick([*self.files]), key, spec, rng.pick((new, contents.get(spec.group, new)))
-            )
+            key = CopyId(0, self.state.meta.revision + number, rng.mostly(0, 2))
+            location = rng.pick(list(self.files))
+            new = bytes([number])
+            write(location, key, spec, rng.pick((new, contents.get(spec.group, new))))
 
     def _check_rollback(self, node: Node) -> None:
         """ROLLBACK-1: exactly the IDs and orders of a lost history halt the directory, for good."""
         issued = self.state.meta.revision
         floor = restoration.starting_revision_for_time(UNIX_TIME * 10**9)
         self.restart(floor)
-        if self.rng.random_below(2):
-            self.restart(floor := floor + 9)
-        name, incarnation, term, _ = head = self.stamp(node)
-        beat = reports.Heartbeat(*head, address=node.address)
-        evidence: list[Any] = [evolve(beat, number=1), evolve(beat, term=term + 1)]
-        harmless: list[Any] = [
+        if self.rng.flip_coin():
+            floor += 9
+            self.restart(floor)
+        never_issued = self.rng.pick((issued + 1, floor, floor + 1))
+        beat = reports.Heartbeat(*self.stamp(node), address=node.address)
+        harmless = [
             beat,
-            evolve(beat, term=term - 1, number=9),
+            evolve(beat, term=beat.term - 1, number=9),
             evolve(beat, number=1, address=Peer("node/other")),
+            *self._list_messages_with_revision(node, issued),
         ]
-        for revision in issued, self.rng.pick((issued + 1, floor, floor + 1)):
-            entry = InventoryEntry(CopyId(0, revision, 7), Condition.VERIFIED, b"?", Tier.SSD, 1)
-            sealed = reports.Report(name, incarnation, (reports.Sealed(entry.copy, b"?"),))
-            (harmless if revision == issued else evidence).extend(
-                (
-                    evolve(beat, incarnation=revision),
-                    reports.Inventory(*head, 1, 0, 2, (entry,)),
-                    *[sealed] * (not is_awaited(self.state, name)),
-                )
+        evidence = [
+            evolve(beat, number=1),
+            evolve(beat, term=beat.term + 1),
+            *self._list_messages_with_revision(node, never_issued),
+        ]
+        for event in harmless:
+            after, _ = self._try_event(event)
+            require(not after.halted, "ROLLBACK-1", f"{event} halts the directory: {after.halted}")
+        for event in evidence:
+            after, ready = self._try_event(event)
+            is_explained = node.name in after.halted and "pinfold restore" in after.halted
+            require(
+                is_explained, "ROLLBACK-1", f"after {event}, the reason to halt is {after.halted!r}"
             )
-        for event in harmless + evidence:
-            after = self.directory.copy()
-            ready = after.step(event, self.now)
-            reason = after.state.halted
-            is_right = (
-                name in reason and "pinfold restore" in reason and not ready.send
-                if event in evidence
-                else not reason
-            )
-            require(is_right, "ROLLBACK-1", f"after {event}, the reason to halt is {reason!r}")
+            require(not ready.send, "ROLLBACK-1", f"after {event}, the directory sends a message")
         self.step(self.rng.pick(evidence))
         self.restart(floor + 99)
         require(self.state.halted, "ROLLBACK-1", "a restart forgets a rollback")
 
+    def _list_messages_with_revision(self, node: Node, revision: int) -> list[Any]:
+        """Return the messages in which a node can show an incarnation or a copy of a revision."""
+        stamp = self.stamp(node)
+        entry = InventoryEntry(CopyId(0, revision, 7), Condition.VERIFIED, b"?", Tier.SSD, 1)
+        messages: list[Any] = [
+            reports.Heartbeat(*stamp._replace(incarnation=revision), address=node.address),
+            reports.Inventory(*stamp, snapshot=1, part=0, parts=2, entries=(entry,)),
+        ]
+        if not is_awaited(self.state, node.name):
+            sealed = reports.Sealed(entry.copy, entry.manifest)
+            messages.append(reports.Report(node.name, node.incarnation, (sealed,)))
+        return messages
+
+    def _try_event(self, event: Any) -> tuple[DirectoryState, Ready]:
+        """Return the state and the effects that an event would lead to."""
+        directory = self.directory.copy()
+        ready = directory.step(event, self.now)
+        return directory.state, ready
+
     def _check_restore(self, *, adopt: bool) -> None:
         """COPY-2: a restore recovers each key's newest content, and deletes all other files."""
         self.reload()
-        last = self.state.meta.revision
+        last_revision = self.state.meta.revision
+        self._restore(adopt=adopt)
+        self._check_old_history_is_fenced(last_revision)
+        while self.state.expiring_nodes and len(self.taken) < STEPS_MAX:
+            self.step(Tick())
+        nodes = [self._register(name) for name in NODES]
+        self.now += self.config.repair_ms
+        self.step(Tick())
+        expected = self._list_newest()
+        self._report_files(nodes, adopt=adopt)
+        if adopt:
+            found = {
+                Content(group.id, group.manifest, copy.node)
+                for group in self.state.groups.values()
+                for copy in list_readable(self.state, group.id)
+            }
+            lost = sorted(expected - found)
+            surplus = sorted(found - expected)
+            require(not lost, "COPY-2", f"a restore loses {lost}")
+            require(not surplus, "COPY-2", f"a restore keeps the outdated or purged {surplus}")
+        self._check_locations_are_reconciled()
+        self.reload()
+
+    def _restore(self, *, adopt: bool) -> None:
         beyond = restoration.revision_upper_bound_for_time(UNIX_TIME + 1)
-        if not self.rng.random_below(4):  # the metadata is lost
+        if self.rng.one_in(4):  # the metadata is lost
             self.tables = {name: {} for name in self.tables}
             self.directory = Directory(self.config, Directory.blank("drill"))
         self.orders.clear()
@@ -141,82 +193,84 @@ class RecoveryDrill(Walker):
             self.commit(self.directory.restore(self.now, beyond - 9_999))
         self.commit(self.directory.restore(self.now, beyond, adopt=adopt))
         self.restart(self.rng.pick((0, beyond + 10**6)))
+
+    def _check_old_history_is_fenced(self, last_revision: int) -> None:
+        """EPOCH-1: a restore ends all sessions and registrations, and issues only higher IDs."""
         state = self.state
-        issued = [g.epoch for g in state.groups.values()] + [
-            n.incarnation for n in state.nodes.values()
-        ]
-        is_fenced = not (state.sessions or state.halted or self.list_live_nodes())
-        is_fenced &= restoration.is_restored_term(state.meta.term) and all(
-            each > last for each in issued
+        require(
+            not state.sessions
+            and not state.halted
+            and not self.list_live_nodes()
+            and restoration.is_restored_term(state.meta.term)
+            and all(group.epoch > last_revision for group in state.groups.values())
+            and all(node.incarnation > last_revision for node in state.nodes.values()),
+            "EPOCH-1",
+            "a restore continues the old history",
         )
-        require(is_fenced, "EPOCH-1", "a restore continues the old history")
-        while self.state.expiring_nodes and len(self.taken) < STEPS_MAX:
-            self.step(Tick())
-        nodes = [self._register(name) for name in NODES]
-        self.now += self.config.repair_ms
-        self.step(Tick())
-        expected = self._list_newest() if adopt else set[Any]()
-        first, second = nodes[:: self.rng.pick((1, -1))]
+
+    def _report_files(self, nodes: list[Node], *, adopt: bool) -> None:
+        """Send both nodes' inventories. The second may supersede content that is being moved."""
+        first, second = reversed(nodes) if self.rng.flip_coin() else nodes
         if adopt:
             self._check_unfinished_copies(first)
-        for node in first, second:
-            self._send_inventory(node, orders.Identify(()))
-            self._execute_orders()
-            if self.stores and node is first:
-                for group, _ in self.list_copies(node.name)[-3:]:
-                    if len(self.state.copies[group.id]) == 1:
-                        self.send(self.pick_session(), commands.Move(group.id, STORE))
+        self._send_inventory(first, orders.Identify(()))
         self._execute_orders()
-        for node in [each for each in nodes if is_awaited(self.state, each.name)]:
+        if self.stores:
+            for group, _ in self.list_copies(first.name)[-3:]:
+                if len(self.state.copies[group.id]) == 1:
+                    self.send(self.pick_session(), commands.Move(group.id, STORE))
+        self._send_inventory(second, orders.Identify(()))
+        self._execute_orders()
+        awaited = [node for node in nodes if is_awaited(self.state, node.name)]
+        for node in awaited:
             self._send_inventory(node, orders.Identify(()))
-        state = self.state
-        found = {
-            (g.id, g.manifest, c.node)
-            for g in state.groups.values()
-            for c in list_readable(state, g.id)
-        }
-        require(expected <= found, "COPY-2", f"a restore loses {sorted(expected - found)}")
-        is_right = not adopt or found <= expected
-        require(
-            is_right, "COPY-2", f"a restore keeps the outdated or purged {sorted(found - expected)}"
-        )
-        for name, files in self.files.items():
-            is_done = not is_awaited(state, name) and (name == STORE or state.links[name].ready)
-            is_done &= all(key in state.group_of for key in files)
-            require(is_done or name in state.comparing, "CAP-1", f"{name} is not reconciled")
-        self.reload()
 
-    def _list_newest(self) -> set[Any]:
-        """Return the key, content and location of each file that must be recovered."""
+    def _check_locations_are_reconciled(self) -> None:
+        """CAP-1: once its files are compared, a location is ready and has only recorded copies."""
+        state = self.state
+        for name, files in self.files.items():
+            if name in state.comparing:
+                continue
+            is_ready = name == STORE or state.links[name].ready
+            require(is_ready and not is_awaited(state, name), "CAP-1", f"{name} is not reconciled")
+            for key in files:
+                require(key in state.group_of, "CAP-1", f"{name} keeps {key} without a record")
+
+    def _list_newest(self) -> set[Content]:
+        """Return the files that a restore must recover."""
         freed = [getattr(order.body, "copy", None) for order in self.orders]
-        files = [
-            (entry, name)
-            for name, entries in self.files.items()
-            for key, entry in entries.items()
-            if key not in freed
-            if key in self.state.group_of
-            or not any(
-                is_selected(entry.spec, purge) and not 0 < purge.last < key.revision
-                for purge in self.state.purges.values()
-            )
-        ]
-        files.sort(key=lambda each: each[0].copy)
-        newest = {entry.spec.group: entry.manifest for entry, _ in files}
-        return {
-            (e.spec.group, e.manifest, name)
-            for e, name in files
-            if newest[e.spec.group] == e.manifest
-        }
+        wanted: dict[CopyId, Content] = {}
+        for location, entries in self.files.items():
+            for key, entry in entries.items():
+                if key not in freed and not self._is_purged(key, entry.spec):
+                    wanted[key] = Content(entry.spec.group, entry.manifest, location)
+        newest = {each.group: each.manifest for _, each in sorted(wanted.items())}
+        return {each for each in wanted.values() if each.manifest == newest[each.group]}
+
+    def _is_purged(self, key: CopyId, spec: commands.Spec) -> bool:
+        """Return whether a purge forbids the adoption of a file."""
+        if key in self.state.group_of:
+            return False
+        for purge in self.state.purges.values():
+            is_written_later = 0 < purge.last < key.revision
+            if is_selected(spec, purge) and not is_written_later:
+                return True
+        return False
 
     def _check_unfinished_copies(self, node: Node) -> None:
         """COPY-2: adoption waits for a file that cannot be read, and frees an abandoned write."""
-        for tier, slots in (Tier.SSD, 0), (Tier.SSD, 1), (Tier.HBM, 0):
-            entry = InventoryEntry(CopyId(0, 1, 7), Condition.RESERVED, b"", tier, slots)
-            after = self.directory.copy()
-            ready = after.step(reports.Inventory(*self.stamp(node), 1, 0, 1, (entry,)), self.now)
-            is_unread = (tier, slots) == (Tier.SSD, 0)
-            is_right = is_awaited(after.state, node.name) == is_unread != bool(ready.send)
-            require(is_right, "COPY-2", f"a restore mishandles {entry}")
+        unreadable = InventoryEntry(CopyId(0, 1, 7), Condition.RESERVED, b"", Tier.SSD, slots=0)
+        abandoned = [evolve(unreadable, slots=1), evolve(unreadable, tier=Tier.HBM)]
+        for entry in unreadable, *abandoned:
+            inventory = reports.Inventory(
+                *self.stamp(node), snapshot=1, part=0, parts=1, entries=(entry,)
+            )
+            after, ready = self._try_event(inventory)
+            waits = is_awaited(after, node.name)
+            if entry is unreadable:
+                require(waits and not ready.send, "COPY-2", f"a restore does not wait for {entry}")
+            else:
+                require(ready.send and not waits, "COPY-2", f"a restore does not free {entry}")
 
     def _execute_orders(self) -> None:
         while self.orders:
@@ -247,8 +301,8 @@ class RecoveryDrill(Walker):
             for key, entry in sorted(self.files[node.name].items())
             if key in asked.copies or not asked.page
         )
-        head = (*self.stamp(node)[:3], self.numbers[node.name])
+        stamp = self.stamp(node)._replace(number=self.numbers[node.name])
         snapshot = len(self.taken)
-        parts = [entries] if asked.page or self.rng.random_below(2) else [entries[:2], entries[2:]]
-        for at, part in enumerate(parts):
-            self.step(reports.Inventory(*head, snapshot, at, len(parts), part, page=asked.page))
+        parts = [entries] if asked.page or self.rng.flip_coin() else [entries[:2], entries[2:]]
+        for index, part in enumerate(parts):
+            self.step(reports.Inventory(*stamp, snapshot, index, len(parts), part, page=asked.page))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from pinfold.core import commands, effects, reports
 from pinfold.core.directory import Directory
@@ -17,11 +17,28 @@ from pinfold.core.directory.state import (
 )
 from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant
-from pinfold.core.ids import WRITING, SessionId, manifest_hash
+from pinfold.core.ids import WRITING, NodeName, SessionId, manifest_hash
 from pinfold.verify import promises
 from pinfold.verify.reference import Reference, require
 from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.probes import PROBE, explained_by, step_directory
+
+FIRST_SNAPSHOT: Final = 10**6
+"""An inventory number above any that the nodes of a run reach."""
+
+
+class NodeStamp(NamedTuple):
+    """The first fields of a heartbeat or an inventory."""
+
+    node: NodeName
+    incarnation: int
+    term: int
+    number: int
+
+
+class PlacedCopy(NamedTuple):
+    group: Group
+    copy: Copy
 
 
 class Walker:
@@ -48,6 +65,10 @@ class Walker:
     @property
     def token(self) -> str:
         return f"walk{len(self.taken)}"
+
+    @property
+    def next_snapshot(self) -> int:
+        return FIRST_SNAPSHOT + len(self.taken)
 
     def step(self, event: Any) -> Ready:
         self.taken.append(event)
@@ -89,7 +110,8 @@ class Walker:
         if session not in state.sessions:
             return None
         waiting = state.deferred[session].commands if session in state.deferred else ()
-        low = max([state.progress[session][0], *[each.sequence for each in waiting]]) + 1
+        applied, _ = state.progress[session]
+        low = max([applied, *[each.sequence for each in waiting]]) + 1
         sequence = low if waiting else low + ahead
         command = commands.Command(state.sessions[session].client, session, sequence, low, body)
         command.knows_runs = knows_runs
@@ -105,22 +127,35 @@ class Walker:
 
     # Nodes.
 
-    def list_live_nodes(self, location: str = "") -> list[Node]:
+    def list_nodes(self, location: str = "") -> list[Node]:
+        """Return the nodes that serve a location, or all nodes for ""."""
         nodes = self.state.nodes.values()
-        return [n for n in nodes if n.alive and location in ("", n.name, *n.stores)]
+        return [node for node in nodes if location in ("", node.name, *node.stores)]
 
-    def list_copies(self, location: str = "") -> list[tuple[Group, Copy]]:
-        groups = self.state.groups.values()
-        return [(g, c) for g in groups for c in self.state.copies[g.id] if location in ("", c.node)]
+    def list_live_nodes(self, location: str = "") -> list[Node]:
+        return [node for node in self.list_nodes(location) if node.alive]
 
-    def stamp(self, node: Node) -> tuple[Any, int, int, int]:
-        """Return the first fields of a message from a node that has received all its orders."""
+    def list_copies(self, location: str = "") -> list[PlacedCopy]:
+        return [
+            PlacedCopy(group, copy)
+            for group in self.state.groups.values()
+            for copy in self.state.copies[group.id]
+            if location in ("", copy.node)
+        ]
+
+    def list_copies_by_id(self, location: str) -> list[PlacedCopy]:
+        return sorted(self.list_copies(location), key=lambda each: each.copy.id)
+
+    def stamp(self, node: Node) -> NodeStamp:
+        """Return the stamp of a node that has received all its orders."""
         number = self.state.numbers.get(node.name, 0)
-        return node.name, node.incarnation, self.state.meta.term, number
+        return NodeStamp(node.name, node.incarnation, self.state.meta.term, number)
 
-    def report(self, location: str, fact: Any) -> None:
-        for node in self.list_live_nodes(location)[:1]:
-            self.step(reports.Report(node.name, node.incarnation, (fact,)))
+    def report(self, location: str, fact: reports.Fact) -> None:
+        """Send a report from a live node that serves a location, if there is one."""
+        if nodes := self.list_live_nodes(location):
+            sender = nodes[0]
+            self.step(reports.Report(sender.name, sender.incarnation, (fact,)))
 
     def find_manifest(self, group: Group) -> bytes:
         """Return the manifest that a node would report. A write gets a content of its own."""
