@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import zipfile
@@ -24,7 +25,6 @@ PYODIDE_FILES = (
     "pyodide.asm.mjs",
     "pyodide.asm.wasm",
     "python_stdlib.zip",
-    "pyodide-lock.json",
 )
 
 
@@ -33,6 +33,10 @@ def main() -> None:
     FILES.mkdir()
     for name in PYODIDE_FILES:
         shutil.copy(PYODIDE_FOLDER / name, FILES)
+    # Pyodide needs its lock file, but the page has none of the packages that it lists.
+    lock = json.loads((PYODIDE_FOLDER / "pyodide-lock.json").read_bytes())
+    lock["packages"] = {}
+    (FILES / "pyodide-lock.json").write_text(json.dumps(lock), encoding="utf-8")
     with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for package in (pinfold, attr, attrs, transitions):
             root = Path(package.__path__[0])
