@@ -58,7 +58,8 @@ class BackgroundJobs:
     def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
         self.event = create_event_notifier()
         self.results: dict[int, Any] = {}
-        self._submit, self._job_ids = submit, numbers
+        self._submit = submit
+        self._job_ids = numbers
 
     def start_job(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
         """Start a job and return its ID. `failure_result` is the result if `work` raises or is
@@ -102,6 +103,11 @@ class PinfoldL2Adapter(L2AdapterInterface):
                 "pinfold: LMCache cannot identify the weights, so models with equal names load "
                 "each other's KV; set the option revision"
             )
+        log.warning(
+            "pinfold: cannot see weight updates, LoRA adapters, prompt embeddings or images behind "
+            "a uuid, because LMCache's keys omit them; restart with a new revision after an "
+            "update, and give such requests their own cache_salt"
+        )
         self._revision = revision or "unidentified"
         log.info(
             "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",

@@ -20,7 +20,7 @@ from uuid import uuid4
 
 from pinfold.core.ids import Key, Layout
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
-from pinfold.engines.identity import Identity, check_version, identify_model_weights
+from pinfold.engines.identity import check_version, identify_model_weights
 from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
 from pinfold.engines.sglang_pools import POOLS as POOLS  # a released import path
 from pinfold.engines.sglang_pools import check_pool, make_page_suffix, read_pool_layout
@@ -73,6 +73,7 @@ class PinfoldStorage(HiCacheStorage):
         require_attributes("SGLang", storage_config, "is_storage_writer")
         if _is_running_in_sglang_server():
             _check_server_reuses_prefixes()
+            _warn_about_unhashed_inputs()
         options = {
             name: value for name, value in storage_config.extra_config.items() if name not in THEIRS
         }
@@ -82,7 +83,8 @@ class PinfoldStorage(HiCacheStorage):
         }
         self._config = storage_config
         other_rank = copy(storage_config)
-        other_rank.tp_rank, other_rank.dcp_rank = 1, 0
+        other_rank.tp_rank = 1
+        other_rank.dcp_rank = 0
         self._is_replicated = not other_rank.is_storage_writer
         """Whether all ranks load the main pool's pages that rank 0 stores."""
         served = (
@@ -97,11 +99,13 @@ class PinfoldStorage(HiCacheStorage):
         self._pools: dict[str, tuple[str, int]] = {}
         """For each extra pool: the suffix of its page names, and the number of blocks per page."""
         self._unsupported: set[str] = set()
+        self._is_refusing_stores = False
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the host pool, and compute the model identity, which covers its layout."""
         super().register_mem_pool_host(mem_pool_host)
-        pool, config = mem_pool_host, self._config
+        pool = mem_pool_host
+        config = self._config
         direct = bool(config.extra_config.get("interface_v1"))
         pool_layout = read_pool_layout(pool)
         self._has_markers = not pool.size_per_token
@@ -110,7 +114,8 @@ class PinfoldStorage(HiCacheStorage):
             if direct and not self._has_markers
             else [pool.get_dummy_flat_data_page().nbytes]
         )
-        self._buffers_per_page, self._blocks_per_page = len(sizes), count_chunk_blocks(*sizes)
+        self._buffers_per_page = len(sizes)
+        self._blocks_per_page = count_chunk_blocks(*sizes)
         heads = () if self._is_replicated else ("tp_rank", "tp_size")
         others = "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size"
         layout = {
@@ -124,17 +129,22 @@ class PinfoldStorage(HiCacheStorage):
             server_id = runtime_context.get_parallel().attn_tp_group.broadcast_object(server_id)
         self.identity = self._build_identity(layout, server_id)
 
-    def _build_identity(self, layout: dict[str, Any], server_id: str) -> Identity:
+    def _build_identity(self, layout: dict[str, Any], server_id: str) -> ServerIdentity:
         options = self._identity_options
         if _is_running_in_sglang_server():
             defaults = Model(model_path="")
-            return build_server_identity(
+            identity = build_server_identity(
                 runtime_context,
                 {name: getattr(defaults, name) for name in Model.__struct_fields__},
                 layout | {"engine": self._engine},
                 server_id,
                 **options,
             )
+            with explain_import_errors("SGLang", "sglang", TESTED):
+                # Imports SGLang's scheduler, which library use does not need.
+                from pinfold.engines.sglang_hooks import follow_weights
+            follow_weights(self, identity)
+            return identity
         return ServerIdentity(
             server_id,
             self._label,
@@ -187,6 +197,29 @@ class PinfoldStorage(HiCacheStorage):
     def _make_key(self, page: str, pool: str = "kv") -> Key:
         suffix, blocks = ("", self._blocks_per_page) if pool == "kv" else self._pools[str(pool)]
         return Key(self._tenant, *self.identity.name, Layout(), page + suffix, blocks)
+
+    def _store(self, chunks: list[tuple[Key, list[memoryview]]]) -> list[bool]:
+        """Store pages, unless earlier weights may have computed them.
+
+        The keys are made before this check, so an update in between cannot rename old pages.
+        """
+        is_stale = self.identity.has_stale_kv
+        if is_stale and not self._is_refusing_stores:
+            log.warning(
+                "pinfold: storing no pages, because SGLang still has KV of its earlier weights; "
+                "send POST /flush_cache while no request runs"
+            )
+        self._is_refusing_stores = is_stale
+        return [False] * len(chunks) if is_stale else self._chunks.store(chunks)
+
+    def _load(self, chunks: list[tuple[Key, list[memoryview]]]) -> list[bool]:
+        """Load pages. A page is a miss if the identity has changed by the time that it arrives."""
+        self.identity.record_new_kv()
+        loaded = self._chunks.load(chunks)
+        return [
+            is_loaded and (key.model, key.model_revision) == self.identity.name
+            for (key, _), is_loaded in zip(chunks, loaded, strict=True)
+        ]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading pages that are cached."""
@@ -270,7 +303,8 @@ class PinfoldStorage(HiCacheStorage):
         }
 
     def _transfer_pages(self, transfer: Any, *, store: bool) -> list[bool]:
-        keys, indices = transfer.keys or [], transfer.host_indices
+        keys = transfer.keys or []
+        indices = transfer.host_indices
         if not self._is_supported(transfer):
             return [False] * len(keys)
         pool = self.registered_pools[transfer.name]
@@ -289,8 +323,8 @@ class PinfoldStorage(HiCacheStorage):
             for key, page in zip(keys, pages, strict=True)
         ]
         if store:
-            return self._chunks.store(chunks)
-        loaded = self._chunks.load(chunks)
+            return self._store(chunks)
+        loaded = self._load(chunks)
         for start, page in compress(zip(starts, pages, strict=True), loaded):
             pool.set_from_flat_data_page(start, page)
         return loaded
@@ -317,12 +351,12 @@ class PinfoldStorage(HiCacheStorage):
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
         self._link_chain(keys, extra_info)
-        return self._chunks.store(self._make_keys_and_buffers(keys, host_indices))
+        return self._store(self._make_keys_and_buffers(keys, host_indices))
 
     def batch_get_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        return self._chunks.load(self._make_keys_and_buffers(keys, host_indices))
+        return self._load(self._make_keys_and_buffers(keys, host_indices))
 
     def batch_set(
         self,
@@ -334,7 +368,7 @@ class PinfoldStorage(HiCacheStorage):
         self._chunks.link(list(map(self._make_key, keys)))
         pages = [page.contiguous() for page in values]
         return all(
-            self._chunks.store(
+            self._store(
                 [
                     (self._make_key(key), [view_page_as_bytes(page)])
                     for key, page in zip(keys, pages, strict=True)
@@ -345,7 +379,7 @@ class PinfoldStorage(HiCacheStorage):
     def batch_get(
         self, keys: list[str], target_locations: Any = None, target_sizes: Any = None
     ) -> list[Any]:
-        loaded = self._chunks.load(
+        loaded = self._load(
             [
                 (self._make_key(key), [view_page_as_bytes(page)])
                 for key, page in zip(keys, target_locations, strict=True)
@@ -406,6 +440,20 @@ def _check_server_reuses_prefixes() -> None:
                 "pinfold: SGLang reuses no prefixes of a multimodal model that runs with "
                 "--model-impl transformers; remove --hicache-storage-backend"
             )
+
+
+def _warn_about_unhashed_inputs() -> None:
+    """Warn if requests with different KV can get equal page hashes in this server."""
+    if __version__.startswith("0.") and runtime_context.process_model_config().is_multimodal:
+        log.warning(
+            "pinfold: cannot see the images of requests with mm_hashes; use each hash for only one "
+            "image on all servers, or use SGLang 1.0"
+        )
+    if runtime_context.get_disagg().disaggregation_decode_enable_offload_kvcache:
+        log.warning(
+            "pinfold: cannot see a prefill server's weight updates or a request's embeddings when "
+            "offloading; update this server first, and give such requests a unique cache_salt"
+        )
 
 
 def _make_marker() -> memoryview:

@@ -47,25 +47,52 @@ NEUTRAL_SETTINGS: Final = re.compile(
 
 
 class ServerIdentity(Identity):
-    """An identity whose private names are equal on all ranks that have the same `server_id`.
+    """An identity that follows a server's weights, and knows when the server's KV does not.
 
-    With MLA, every rank loads the pages that rank 0 stores. SGLang sends each reset to all ranks,
-    so their reset counts are equal.
+    With MLA, every rank loads the pages that rank 0 stores, so private names are equal on all ranks
+    that have the same `server_id`. SGLang sends each reset and each update to all ranks.
     """
 
     def __init__(self, server_id: str, *args: Any, **options: Any) -> None:
-        self._server_id, self._resets = server_id, 0
+        self._server_id = server_id
+        self._generation = 0
+        """The number of resets and updates."""
+        self._private_name: tuple[str, str] | None = None
+        self._has_kv = True
+        """Whether SGLang's caches may hold any KV. A backend can be attached at any time."""
+        self.has_stale_kv = False
+        """Whether they may hold KV of earlier weights, or KV that was computed from it."""
         super().__init__(*args, **options)
 
     def reset(self) -> None:
-        self._resets += 1
+        self._generation += 1
         super().reset()
+
+    def record_update(self, reason: str) -> None:
+        """Take a new private name, because the weights are about to change."""
+        self.has_stale_kv = self._has_kv  # first, so that a thread that sees the new name sees this
+        self._generation += 1
+        remedy = self.describe_naming("clear of the storage backend")
+        self.switch_to_unshared_identity(
+            f"{reason}; to share again, name their version: {remedy}",
+            quiet=self.name == self._private_name,
+        )
+
+    def record_new_kv(self) -> None:
+        """Note that SGLang is about to compute or load KV."""
+        self._has_kv = True
+
+    def record_flush(self) -> None:
+        """Note that SGLang's caches are empty, and that no transfer is in flight."""
+        self._has_kv = False
+        self.has_stale_kv = False
 
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
         if not quiet:
             log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        name = f"private-{hash_json_value([self._server_id, self._resets])}"
+        name = f"private-{hash_json_value([self._server_id, self._generation])}"
         self._set_name_from_weights(Weights(self._model, name), quiet=quiet)
+        self._private_name = self.name
 
 
 def build_server_identity(
@@ -77,7 +104,7 @@ def build_server_identity(
     model: str,
     revision: str,
     revision_file: str,
-) -> Identity:
+) -> ServerIdentity:
     """Return the identity of the server whose arguments are in `context`.
 
     `context` is SGLang's module `runtime_context`, and `defaults` has the default of each of its
@@ -91,9 +118,9 @@ def build_server_identity(
         "modelopt_checkpoint_restore_path",
         "checkpoint_engine_wait_weights_before_ready",
     )
-    # Weight updates are recognized by this name and `model_path` in the log of overrides.
-    require_attributes("SGLang", context.get_serving(), "weight_version")
-    args, draft, started_ns = context.get_model(), context.get_spec(), _process_start_ns()
+    args = context.get_model()
+    draft = context.get_spec()
+    started_ns = _process_start_ns()
 
     def identify_weights(
         path: str, version: str | None, load_format: str, file: str = "config.json"
@@ -156,7 +183,7 @@ def build_server_identity(
         "pinfold: PYTHONHASHSEED=%s (SGLang's page hashes do not depend on it)",
         os.environ.get("PYTHONHASHSEED"),
     )
-    identity = ServerIdentity(
+    return ServerIdentity(
         server_id,
         model or args.model_path.rstrip("/"),
         parts,
@@ -167,14 +194,6 @@ def build_server_identity(
         dummy=args.load_format == "dummy",
         log=log,
     )
-    if any(
-        {"weight_version", "model_path"} & fields.keys()
-        for _, fields in context.get_context().overrides_log()
-    ):
-        identity.switch_to_unshared_identity(
-            "the weights were updated before the storage backend was attached"
-        )
-    return identity
 
 
 def _read_model_settings(context: Any, defaults: dict[str, Any]) -> dict[str, Any]:

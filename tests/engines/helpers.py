@@ -185,9 +185,11 @@ def make_lora(folder, seed):
     folder.mkdir(exist_ok=True)
     name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
     weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8) / 8}
+    name = name.replace("v_proj", "q_proj")  # SGLang takes no adapter without it
+    weights |= {name.format("A"): torch.zeros(8, 256), name.format("B"): torch.zeros(256, 8)}
     save_file(weights, folder / "adapter_model.safetensors")
     (folder / "adapter_config.json").write_text(
-        '{"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["v_proj"]}'
+        '{"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["q_proj", "v_proj"]}'
     )
     return folder
 

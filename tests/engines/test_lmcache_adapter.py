@@ -176,10 +176,11 @@ def test_lmcache_servers_with_different_configs_share_no_chunks(server, change):
     assert lookup_and_lock(other, KEYS[:1]) == [True]
 
 
-def test_lmcache_server_without_revision_warns(server, adapter, caplog, monkeypatch):
+def test_lmcache_server_warns_about_what_it_cannot_see(server, adapter, caplog, monkeypatch):
     monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
     server(revision="v1")
-    assert "WARNING" not in caplog.text
+    [warning] = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert "cannot see weight updates, LoRA adapters, prompt embeddings" in warning
     server()
     assert "cannot identify the weights" in caplog.text
 

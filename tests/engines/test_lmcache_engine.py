@@ -36,7 +36,7 @@ CPU_FLAGS = [
 
 
 @contextmanager
-def run_server(command_words, *flags):
+def run_server(command_words, *flags, **options):
     """Start a program of the engines' environment on loopback, and yield its process."""
     command = [
         Path(sys.executable).with_name(command_words[0]),
@@ -44,7 +44,7 @@ def run_server(command_words, *flags):
         "--host=127.0.0.1",
         *flags,
     ]
-    with run_process(command, env=os.environ | {"TORCHDYNAMO_DISABLE": "1"}) as process:
+    with run_process(command, env=os.environ | {"TORCHDYNAMO_DISABLE": "1"}, **options) as process:
         yield process
 
 
@@ -64,6 +64,26 @@ def read_vllm_command_from_docs(model, lmcache_port):
     return [str(model) if word == "MODEL" else word for word in shlex.split(command)]
 
 
+class LMCacheServer:
+    """An LMCache server that is started with the documented command."""
+
+    @contextmanager
+    def run(self, endpoint, **process_options):
+        self.port = find_free_port()
+        self._status_port = find_free_port()
+        flags = [f"--port={self.port}", f"--http-port={self._status_port}"]
+        flags += ["--supported-transfer-mode=auto", "--l1-size-gb=0.1", "--no-l1-use-lazy"]
+        command = read_command_from_docs("lmcache", endpoint)
+        with run_server(command, *flags, **process_options) as self._process:
+            yield self
+
+    def count_chunks(self, outcome):
+        url = f"http://127.0.0.1:{self._status_port}/status"
+        status = fetch_json_once_server_is_up(self._process, url)
+        [adapter] = status["storage_manager"]["l2_adapters"]
+        return adapter["chunks"].get(outcome, 0)
+
+
 class Engine:
     """`vllm serve` and its own LMCache server, both started with the documented commands."""
 
@@ -72,17 +92,12 @@ class Engine:
 
     @contextmanager
     def run(self):
-        port, status_port, vllm_port = (find_free_port() for _ in range(3))
-        self.status_url = f"http://127.0.0.1:{status_port}/status"
-        self.url = f"http://127.0.0.1:{vllm_port}"
-        flags = [f"--port={port}", f"--http-port={status_port}", "--supported-transfer-mode=auto"]
-        flags += ["--l1-size-gb=0.1", "--no-l1-use-lazy"]
-        vllm = read_vllm_command_from_docs(self.model, port)
-        with (
-            run_server(read_command_from_docs("lmcache", self.endpoint), *flags) as self.lmcache,
-            run_server(vllm, f"--port={vllm_port}", *CPU_FLAGS) as self.vllm,
-        ):
-            yield self
+        port = find_free_port()
+        self.url = f"http://127.0.0.1:{port}"
+        with LMCacheServer().run(self.endpoint) as self.lmcache:
+            command = read_vllm_command_from_docs(self.model, self.lmcache.port)
+            with run_server(command, f"--port={port}", *CPU_FLAGS) as self.vllm:
+                yield self
 
     def generate(self, prompts):
         fetch_json_once_server_is_up(self.vllm, f"{self.url}/health")
@@ -98,12 +113,6 @@ class Engine:
             for each in answers
         ]
 
-    def count_loaded_chunks(self):
-        [adapter] = fetch_json_once_server_is_up(self.lmcache, self.status_url)["storage_manager"][
-            "l2_adapters"
-        ]
-        return adapter["chunks"]["loaded"]
-
 
 @SLOW
 def test_engines_share_cached_prompts_across_a_node_restart(cluster, model):
@@ -113,8 +122,8 @@ def test_engines_share_cached_prompts_across_a_node_restart(cluster, model):
     ):
         check_engines_share_cache(cluster, first.generate, second.generate, CHUNK_TOKENS)
         per_batch = BATCH * CACHED_TOKENS // CHUNK_TOKENS
-        assert first.count_loaded_chunks() == per_batch
-        assert second.count_loaded_chunks() == 2 * per_batch
+        assert first.lmcache.count_chunks("loaded") == per_batch
+        assert second.lmcache.count_chunks("loaded") == 2 * per_batch
 
 
 def test_load_completes_while_writes_are_blocked(empty_tenant_options, monkeypatch):

@@ -81,12 +81,19 @@ class StubImportHook(MetaPathFinder, Loader):
         """Do nothing: a stub module has no code."""
 
 
-@pytest.fixture(scope="module", autouse=True)
-def stub_imports_fixture() -> Iterator[None]:
+def install_import_stubs() -> StubImportHook:
     import transformers.image_utils  # noqa: F401  # must see that torchvision is absent
 
     finder = StubImportHook()
     sys.meta_path.append(finder)
+    needs_torchvision = "sglang.srt.multimodal.exact_gpu_image_preprocess"  # since SGLang 1.0
+    sys.modules[needs_torchvision] = Stands(needs_torchvision)
+    return finder
+
+
+@pytest.fixture(scope="module", autouse=True)
+def stub_imports_fixture() -> Iterator[None]:
+    finder = install_import_stubs()
     from sglang.srt.mem_cache.pool_host import base
 
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # or SGLang requires 10 GiB of free memory

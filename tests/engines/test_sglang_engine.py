@@ -4,13 +4,14 @@ import json
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from subprocess import PIPE
+from contextlib import ExitStack, contextmanager
+from multiprocessing import Pipe
 from threading import Event, Semaphore
 from types import SimpleNamespace
 
 import pytest
 
+from tests.engines.forked import EngineProxy
 from tests.engines.helpers import SLOW, read_command_from_docs, require_engine
 from tests.engines.sharing import check_engines_share_cache, run_process
 from tests.engines.test_sglang import storage_factory, stub_imports_fixture  # noqa: F401  fixtures
@@ -33,40 +34,38 @@ CPU_FLAGS = [
 
 
 @contextmanager
-def run_engine(model, endpoint, folder):
-    """Start an engine with the documented flags, and yield its `Generate` function."""
-    flags = [
-        model if word == "MODEL" else word
-        for word in read_command_from_docs("sglang", endpoint)[3:]
-    ]
-    command = [
-        *(sys.executable, "-m", "tests.engines.sglang_process", *flags, *CPU_FLAGS),
-        "--hicache-storage-prefetch-policy=wait_complete",
-        f"--file-storage-path={folder}",
-    ]
-    environment = os.environ | {
-        "TORCHDYNAMO_DISABLE": "1",
-        # PyTorch's default TCP rendezvous would listen on every interface.
-        "SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE": f"file://{folder}.rendezvous",
-    }
-    with run_process(command, stdin=PIPE, stdout=PIPE, text=True, env=environment) as process:
-
-        def generate(prompts):
-            print(json.dumps(prompts), file=process.stdin, flush=True)
-            line = process.stdout.readline()
-            assert line, "the engine has exited"
-            return list(map(tuple, json.loads(line)))
-
-        yield generate
+def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {})):
+    """Start an engine with the documented flags for each dict of backend options in `extras`."""
+    *documented, config = read_command_from_docs("sglang", endpoint)[3:]
+    documented[documented.index("MODEL")] = str(model)
+    pipes = [Pipe() for _ in extras]
+    descriptors = [child_end.fileno() for _, child_end in pipes]
+    logs = [folder / f"engine-{number}.log" for number in range(len(extras))]
+    command = [sys.executable, "-m", "tests.engines.sglang_process"]
+    command += [f"{descriptor}:{log}" for descriptor, log in zip(descriptors, logs, strict=True)]
+    environment = os.environ | {"TORCHDYNAMO_DISABLE": "1"}
+    with ExitStack() as stack:
+        outputs = [stack.enter_context(log.open("w+")) for log in logs]
+        process = stack.enter_context(run_process(command, pass_fds=descriptors, env=environment))
+        engines = []
+        for (parent_end, child_end), output, extra in zip(pipes, outputs, extras, strict=True):
+            child_end.close()
+            engine = EngineProxy(process, stack.enter_context(parent_end), output)
+            stack.callback(lambda engine=engine: print(engine.read_log()))
+            own_flags = [
+                json.dumps(json.loads(config) | extra),
+                "--hicache-storage-prefetch-policy=wait_complete",
+                f"--file-storage-path={output.name}.files",
+            ]
+            engine.start([*documented, *own_flags, *flags])
+            engines.append(engine)
+        yield engines
 
 
 @SLOW
 def test_engines_share_cached_prompts_across_a_node_restart(cluster, model, tmp_path):
-    with (
-        run_engine(model, cluster.endpoint, tmp_path / "first") as first,
-        run_engine(model, cluster.endpoint, tmp_path / "second") as second,
-    ):
-        check_engines_share_cache(cluster, first, second, chunk_tokens=64)
+    with start_engines(model, cluster.endpoint, tmp_path) as (first, second):
+        check_engines_share_cache(cluster, first.generate, second.generate, chunk_tokens=64)
 
 
 def transfer_pages(method, storage):

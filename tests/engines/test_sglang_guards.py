@@ -8,6 +8,7 @@ import pytest
 from tests.engines.helpers import require_engine
 from tests.engines.test_sglang import (  # noqa: F401  fixtures
     KEYS,
+    PAGE,
     PAGES,
     make_mamba_pool,
     storage_factory,
@@ -97,6 +98,52 @@ def test_renamed_rule_of_sglang_is_refused(storage_factory, monkeypatch, path):
     monkeypatch.delattr(f"sglang.srt.mem_cache.{path}")
     with pytest.raises(RuntimeError, match=f"has no {path.rpartition('.')[2]}"):
         storage_factory()
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "scheduler.TypeBasedDispatcher",
+        "scheduler.Scheduler.init_request_dispatcher",
+        "scheduler.ScheduleBatch.prepare_for_extend",
+        "io_struct.UpdateWeightsFromIPCReqInput",
+        "io_struct.ReleaseMemoryOccupationReqInput",
+        "mm_schedule.embedding_cache",
+    ],
+)
+def test_sglang_without_a_hooked_name_is_refused(storage_factory, monkeypatch, path):
+    storage_factory()  # imports the modules that use the name
+    monkeypatch.delattr(f"sglang.srt.managers.{path}")
+    with pytest.raises(RuntimeError, match=f"has no {path.partition('.')[2]}"):
+        storage_factory()
+
+
+def test_request_about_weights_is_an_update_unless_known():
+    from pinfold.engines.sglang_hooks import may_change_weights
+
+    for name in ("PluginWeightUpdateReqInput", "PatchWeightsReqInput"):
+        assert may_change_weights(type(name, (), {})())
+
+
+def test_load_that_an_update_overtakes_is_a_miss(storage_factory, monkeypatch):
+    import torch
+
+    storage = store_pages(storage_factory())
+    load = storage._chunks.load
+
+    def load_during_update(chunks):
+        storage.identity.record_update("a test")
+        loaded = load(chunks)
+        assert all(loaded)
+        return loaded
+
+    monkeypatch.setattr(storage._chunks, "load", load_during_update)
+    assert not any(storage.batch_get_v1(KEYS, torch.arange(PAGE * PAGES)))
+
+
+def test_decode_offloading_warns_at_start(storage_factory, caplog):
+    storage_factory(resolved={"disaggregation_decode_enable_offload_kvcache": True})
+    assert "cannot see a prefill server's weight updates" in caplog.text
 
 
 def test_changed_pool_or_backup_rule_is_refused(storage_factory, monkeypatch):

@@ -1,0 +1,1 @@
+"""Cases in which a wrong hit would change the output, in whole engines of every adapter."""

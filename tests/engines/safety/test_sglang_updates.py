@@ -1,0 +1,176 @@
+"""The identity follows the weights through each of SGLang's ways to change them."""
+
+import json
+from contextlib import contextmanager
+from importlib import metadata
+
+import pytest
+
+from tests.engines.helpers import SLOW, make_lora, read_command_from_docs, require_engine
+from tests.engines.safety.drivers import ALL, PROMPTS, SGLang, are_equal, count_shared_tokens
+
+pytestmark = require_engine("sglang")
+
+
+@pytest.fixture
+def engines(get_engines):
+    return get_engines(SGLang)
+
+
+@contextmanager
+def update_session(engine):
+    assert engine.call("begin_weight_update")
+    yield
+    assert engine.call("end_weight_update")
+
+
+def update_from_disk(engine, model, **options):
+    fields = options | {"model_path": str(model)}
+    assert engine.post("update_weights_from_disk", "UpdateWeightFromDiskReqInput", **fields)
+
+
+def update_from_tensors(engine, model):
+    with update_session(engine):
+        assert engine.send_tensors(model)
+
+
+def update_from_trainer(engine, model):
+    with update_session(engine):
+        assert engine.broadcast_tensors(model)
+
+
+def open_session_for_direct_writes(engine, _):
+    with update_session(engine):
+        pass
+
+
+def announce_version(engine, _):
+    assert engine.post("update_weight_version", "UpdateWeightVersionReqInput", new_version="2")
+
+
+def fail_to_update_from_ipc(engine, _):
+    """A checkpoint engine needs a GPU."""
+    assert not engine.call("update_weights_from_ipc", {})
+
+
+def release_and_resume_memory(engine, _):
+    assert engine.call("release_memory_occupation")
+    assert engine.call("resume_memory_occupation")
+
+
+def randomize_weights(engine, _):
+    assert engine.post("check_weights", "CheckWeightsReqInput", action="reset_tensors")
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        update_from_disk,
+        update_from_tensors,
+        update_from_trainer,
+        open_session_for_direct_writes,
+        announce_version,
+        fail_to_update_from_ipc,
+        release_and_resume_memory,
+        randomize_weights,
+    ],
+)
+def test_update_makes_the_identity_private(engines, trained, update):
+    one, other = engines
+    prompt = next(PROMPTS)
+    other.ask(prompt)
+    update(one.engine, trained)
+    assert one.ask(prompt)["cached"] == 0
+    assert one.ask(prompt)["cached"] == ALL, "the server still uses pinfold by itself"
+    prompt = next(PROMPTS)
+    one.ask(prompt)
+    assert other.check(prompt) == 0
+
+
+def test_second_update_ends_the_private_identity(engines, initial, trained):
+    one, _ = engines
+    prompt = next(PROMPTS)
+    for model in (trained, initial):
+        one.update_weights(model)
+        assert one.check(prompt) == 0
+
+
+def test_calls_that_keep_the_weights_keep_sharing(engines):
+    one, other = engines
+    assert one.engine.post("check_weights", "CheckWeightsReqInput", action="snapshot")
+    assert one.engine.call("get_weights_by_name", "model.norm.weight")
+    assert one.engine.call("release_memory_occupation", ["kv_cache"])
+    assert one.engine.call("resume_memory_occupation", ["kv_cache"])
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    assert "cannot see" not in one.startup_log
+
+
+def test_kv_that_outlives_an_update_is_not_stored(engines, trained):
+    """Without a flush, SGLang continues a prefix of the old weights with the new ones."""
+    one, other = engines
+    prefix = next(PROMPTS)
+    prompt = prefix + next(PROMPTS)
+    one.engine.ask(input_ids=prefix)
+    for each in engines:
+        update_from_disk(each.engine, trained, flush_cache=False)
+        each.name_weights("trained")
+    other.ask(prefix)
+    assert not are_equal(one.ask(prompt), other.compute(prompt))
+    assert other.check(prompt) == ALL
+    assert one.check(prompt) == 2 * ALL
+    assert "still has KV of its earlier weights" in one.engine.read_log()
+
+
+def attach_backend(server):
+    config = json.loads(read_command_from_docs("sglang", "")[-1]) | server.options
+    del config["revision_file"]
+    assert server.engine.post(
+        "attach_hicache_storage",
+        hicache_storage_backend="dynamic",
+        hicache_storage_backend_extra_config_json=json.dumps(config),
+    )
+
+
+@SLOW
+def test_backend_attached_at_run_time_follows_updates(endpoint, initial, trained, tmp_path):
+    lora = make_lora(tmp_path / "lora", 1)
+    another_backend = "--hicache-storage-backend=file"
+    with SGLang.start_pair(initial, endpoint, tmp_path, lora, another_backend) as (one, other):
+        for server in (one, other):
+            assert server.engine.post("detach_hicache_storage")
+            attach_backend(server)
+            assert "cannot see all weight updates that preceded" in server.engine.read_log()
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        update_from_tensors(one.engine, trained)
+        assert count_shared_tokens(one, other) == (0, 0)
+        assert one.engine.post("detach_hicache_storage")
+        attach_backend(one)
+        assert count_shared_tokens(one, other) == (0, 0)
+
+
+@SLOW
+def test_update_reaches_every_rank(endpoint, initial, trained, tmp_path):
+    lora = make_lora(tmp_path / "lora", 1)
+    with SGLang.start_pair(initial, endpoint, tmp_path, lora, "--tp-size=2") as (one, other):
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        prompt = next(PROMPTS)
+        one.update_weights(trained)
+        one.ask(prompt)
+        # The second run would load the pages of a rank that had kept the name.
+        assert [other.check(prompt), other.check(prompt)] == [0, ALL]
+
+
+@SLOW
+def test_image_embeddings_do_not_outlive_an_update(endpoint, tmp_path):
+    initial = SGLang.make_image_model(tmp_path / "initial")
+    trained = SGLang.make_image_model(tmp_path / "trained", 8)
+    prompt = next(PROMPTS)
+    with SGLang.start_pair(initial, endpoint, tmp_path, None) as (one, other):
+        trusts_hashes = metadata.version("sglang") == "0.5.23"
+        assert ("cannot see the images" in one.startup_log) == trusts_hashes
+        one.ask(prompt, image="red")
+        for server in (one, other):
+            server.update_weights(trained)
+            server.name_weights("trained")
+        one.ask(prompt, image="red")
+        assert other.check(prompt, image="red") >= ALL
