@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 from uuid import uuid4
 
-from pinfold.core.ids import Key, Layout
+from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
 from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
@@ -229,9 +229,8 @@ class PinfoldStorage(HiCacheStorage):
         """Mark a pool's pages and their prefix as used, and count the leading cached pages."""
         prefix = _get_prefix_keys(extra_info)
         chain = [self._make_key(key, pool) for key in prefix + keys]
-        if prefix:
-            self._chunks.use(chain)
-        found = self._chunks.find(chain[len(prefix) :], 0, chain=not prefix)
+        found = self._chunks.use(chain)[len(prefix) :]
+        self._chunks.count_outcomes("hit" if is_cached else "miss" for is_cached in found)
         return [*found, False].index(False)
 
     def _link_chain(self, keys: list[str], extra_info: Any, pool: str = "kv") -> None:
@@ -249,29 +248,49 @@ class PinfoldStorage(HiCacheStorage):
         A sliding window or a recurrent state needs only the last pages of a prefix.
         """
         pages = self.batch_exists(keys, extra_info)
-        hits, lengths = {"kv": pages}, list(range(1, pages + 1))
+        hits = {"kv": pages}
+        lengths = list(range(1, pages + 1))
+        windowed = []
         for transfer in pool_transfers or ():
-            usable = self._find_restorable_lengths(transfer, keys, pages, extra_info)
+            usable: Collection[int]
+            if not self._is_supported(transfer):
+                usable = {0}
+            elif transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
+                usable = range(min(pages, self._find_chain(keys, extra_info, transfer.name)) + 1)
+            else:
+                usable = self._find_window_ends(transfer, keys[:pages])
+                windowed.append(transfer)
             hits[transfer.name] = max(usable)
             lengths = [length for length in lengths if length in usable]
+        longest = max(lengths, default=0)
+        self._renew_windows(windowed, _get_prefix_keys(extra_info) + keys[:longest])
         return PoolTransferResult(
-            max(lengths, default=0), {name: count for name, count in hits.items() if count}, lengths
+            longest, {name: count for name, count in hits.items() if count}, lengths
         )
 
-    def _find_restorable_lengths(
-        self, transfer: Any, keys: list[str], pages: int, extra_info: Any
-    ) -> Collection[int]:
-        """Return the prefix lengths, from 0 to `pages`, that one pool can restore."""
-        if not self._is_supported(transfer):
-            return {0}
-        if transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
-            return range(min(pages, self._find_chain(keys, extra_info, transfer.name)) + 1)
-        found = self._chunks.find(
-            [self._make_key(key, transfer.name) for key in keys[:pages]], 0, chain=False
-        )
-        needed = max(1, len(transfer.keys or ()))
-        runs = accumulate(found, lambda run, hit: run + 1 if hit else 0, initial=0)
+    def _make_ids(self, pages: list[str], pool: str) -> list[GroupId]:
+        return [group_id(self._make_key(page, pool)) for page in pages]
+
+    def _find_window_ends(self, transfer: Any, pages: list[str]) -> Collection[int]:
+        """Return the prefix lengths at which one pool's window or state is cached.
+
+        The search is not a use, or the windows of all earlier turns would stay cached.
+        """
+        routes = self._chunks.probe(self._make_ids(pages, transfer.name)).routes
+        needed = _count_window_pages(transfer)
+        runs = accumulate(routes, lambda run, route: run + 1 if route else 0, initial=0)
         return {length for length, run in enumerate(runs) if run >= min(length, needed)}
+
+    def _renew_windows(self, transfers: list[Any], prefix: list[str]) -> None:
+        """Mark the windows from which a request continues as used, even if SGLang has them itself.
+
+        They are not a chain: the next turn needs other windows, so it would seem never to return.
+        """
+        groups = []
+        for transfer in transfers:
+            groups += self._make_ids(prefix[-_count_window_pages(transfer) :], transfer.name)
+        if groups:
+            self._chunks.locate([groups], chain=False)
 
     def _is_supported(self, transfer: Any) -> bool:
         """Return whether a transfer's pool and hit policy are supported, and log once if not.
@@ -409,6 +428,11 @@ def _get_prefix_keys(extra_info: Any) -> list[str]:
     SGLang passes them only with `hicache_storage_pass_prefix_keys`.
     """
     return list(getattr(extra_info, "prefix_keys", None) or ())
+
+
+def _count_window_pages(transfer: Any) -> int:
+    """Return the length of a pool's window, for which a lookup has placeholder keys."""
+    return max(1, len(transfer.keys or ()))
 
 
 def _is_running_in_sglang_server() -> bool:

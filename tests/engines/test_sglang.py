@@ -101,14 +101,14 @@ def stub_imports_fixture() -> Iterator[None]:
     sys.meta_path.remove(finder)
 
 
-def make_host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
+def make_host_pool(dtype: Any, layout: str, page: int = PAGE, head_dim: int = 16) -> Any:
     """Return an SGLang host memory pool for a model of three layers."""
     import torch
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
     layers, null_pointers = (
-        tuple(torch.zeros(PAGE * PAGES, 2, 16, dtype=dtype) for _ in range(3)),
+        tuple(torch.zeros(PAGE * PAGES, 2, head_dim, dtype=dtype) for _ in range(3)),
         torch.zeros(3, dtype=torch.uint64),
     )
     buffers = KVBuffers(
@@ -122,8 +122,8 @@ def make_host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
         buffers=buffers,
         page_size=page,
         head_num=2,
-        head_dim=16,
-        v_head_dim=16,
+        head_dim=head_dim,
+        v_head_dim=head_dim,
         dtype=dtype,
         device=torch.device("cpu"),
     )
@@ -140,13 +140,13 @@ def make_host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
     )
 
 
-def make_mamba_pool():
+def make_mamba_pool(width=8):
     import torch
     from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 
     info = MambaStateBufferInfo(
-        temporal=torch.zeros(2, PAGES, 4, 8),
+        temporal=torch.zeros(2, PAGES, 4, width),
         conv=(torch.zeros(2, PAGES, 8, 4, dtype=torch.bfloat16),),
     )
     return MambaPoolHost(info, 2.0, 0, device_capacity=PAGES, pin_memory=False, layout="page_first")
