@@ -45,6 +45,14 @@ SGLANG = [
     "test_sglang_engine.py",
     "test_sglang_guards.py",
     "test_sglang_pools.py",
+    "test_sglang_windows.py",
+]
+SGLANG_ENGINES = [
+    "test_sglang_engine.py::test_engines_share_cached_prompts_across_a_node_restart",
+    "safety/test_all_adapters.py::test_only_equal_lora_adapters_share[sglang]",
+    "safety/test_all_adapters.py::test_only_equal_salts_share[sglang]",
+    "safety/test_all_adapters.py::test_only_equal_images_share[sglang]",
+    "safety/test_sglang_updates.py",
 ]
 
 
@@ -68,7 +76,7 @@ def run_tests(site, names, markers):
         pytest.param(SGLANG, "not nightly", id="sglang"),
         pytest.param(VLLM, "not nightly", id="vllm transfers", marks=SLOW),
         pytest.param(VLLM_MODELS, "", id="vllm models", marks=SLOW),
-        pytest.param(["test_sglang_engine.py"], "nightly", id="sglang engines", marks=SLOW),
+        pytest.param(SGLANG_ENGINES, "", id="sglang engines", marks=SLOW),
     ],
 )
 def test_adapters_pass_with_the_newest_release(names, markers):

@@ -56,10 +56,8 @@ TABLE = [
     ),
     make_cache_sharing_case("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
     make_cache_sharing_case("dummy weights", {}, {"load_format": "dummy"}, 0),
-    make_cache_sharing_case("reload and reset", {}, {"reload": 8}, 0),
     make_cache_sharing_case("two workers", {}, {"tensor_parallel_size": 2}, 0, SLOW),
     make_cache_sharing_case("two workers in both", {"tensor_parallel_size": 2}, {}, ALL, SLOW),
-    make_cache_sharing_case("same LoRA", LORA, {}, ALL),
     make_cache_sharing_case("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
     make_cache_sharing_case("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
     make_cache_sharing_case("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
@@ -71,7 +69,6 @@ TABLE = [
         SLOW,
         FP8,
     ),
-    make_cache_sharing_case("cache salt", {}, {"salt": "salt"}, 0, SLOW),
     make_cache_sharing_case(
         "PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW
     ),
@@ -95,8 +92,6 @@ def engine_pair_runner(tmp_path_factory):
         family="Llama",
         weights=7,
         lora=None,
-        salt=None,
-        reload=None,
         **options,
     ):
         shutil.rmtree(folder / path, ignore_errors=True)
@@ -114,11 +109,9 @@ def engine_pair_runner(tmp_path_factory):
                 == llm.read_log().count('"PYTHONHASHSEED"')
                 == 1
             )
-            if reload:
-                assert llm.reload_weights(make_model(folder / "trained", reload))
             # The second engine of a case stores nothing, so cases can share a tenant.
             params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
-            return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
+            return llm.check(PROMPT, lora=adapter, params=params)
 
     def run_engine_pair(first_options, changed_options):
         tenant = tenants.get(str(first_options), f"t{len(tenants)}")
