@@ -101,7 +101,8 @@ def test_latency_percentile_is_within_one_percent(values: list[int], per_mille: 
         assert found == 0.0
         return
     exact = sorted(values)[max(1, -(-len(values) * per_mille // 1000)) - 1] / 1000
-    assert found == pytest.approx(exact, rel=0.01, abs=0.05 + 1e-9)
+    # The result is rounded to 0.1 microseconds, which adds to the error of its bucket.
+    assert abs(found - exact) <= 0.01 * exact + 0.05 + 1e-9
     assert min(values) / 1000 - 0.05 - 1e-9 <= found <= max(values) / 1000 + 0.05 + 1e-9
 
 
