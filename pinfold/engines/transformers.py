@@ -28,7 +28,7 @@ except ImportError as error:
 
 from pinfold.client import Connection
 from pinfold.client.calls import to_group_id
-from pinfold.client.chains import take_loaded_prefix
+from pinfold.client.chains import count_cached_prefix, take_loaded_prefix
 from pinfold.client.keys import chain_keys
 from pinfold.client.loop import CallFailed
 from pinfold.core.errors import PinfoldError
@@ -319,14 +319,14 @@ class PrefixCache:
         found = self._known.find_during_outage(groups)
         try:
             if not found:
-                found = [route is not None for route in self._cache.locate_chain(groups)]
+                found = self._cache.locate_chain(groups)
                 self._known.update(groups, found)
         except CallFailed as failed:
             self._known.on_lookup_failed(failed)
             if not (found := self._known.find_during_outage(groups)):
                 raise
             self._warn_cache_failure(failed)
-        return [*found, False].index(False)
+        return count_cached_prefix(found)
 
     def _allocate_kv(self, model_state: _ModelState, length: int) -> tuple[Any, Any]:
         """Allocate the KV tensors, and return them by layer and as views by chunk.
