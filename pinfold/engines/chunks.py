@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from pinfold.client import calls, chains, connect
 from pinfold.client.calls import to_group_id
-from pinfold.core.answers import Pinned, Refused, Route
-from pinfold.core.commands import Evict, Pin
+from pinfold.core.answers import Located, Pinned, Refused, Route
+from pinfold.core.commands import Evict, Locate, Pin
 from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
@@ -66,6 +66,14 @@ class Found(NamedTuple):
     """The route of each chunk, or None for a miss."""
     is_confirmed: bool
     """False if the lookup failed. The routes are then those of earlier lookups."""
+
+
+class Window(NamedTuple):
+    """The sliding windows or recurrent states that a prefix needs besides its chain."""
+
+    groups: Sequence[GroupId]
+    chunk: GroupId | None
+    """The last chunk of that chain, or None in a model without full attention."""
 
 
 class Chunks:
@@ -255,22 +263,20 @@ class Chunks:
         known = self._known.find_during_outage(groups)
         return Found(known or [None] * len(groups), is_confirmed=False)
 
-    def pin(self, routes: Iterable[Route], request: str) -> int:
-        """Pin the first chunks that fit into `keep`, until `end`, and return their number.
+    def pin(self, routes: Iterable[Route], request: str) -> None:
+        """Pin the first chunks that fit into `keep`, until `end`.
 
         This also marks them as used. A refused pin is ignored, because its route is only a hint.
         """
         pins: dict[CopyId, Pin] = {}  # one pin covers all chunks of a run
-        count = 0
         with self._lock:
             if request not in self._pinned_bytes:
-                return 0
+                return
             free_bytes = self._keep_bytes - sum(self._pinned_bytes.values())
             for route in routes:
                 free_bytes -= route.size_bytes
                 if free_bytes < 0:
                     break
-                count += 1
                 self._pinned_bytes[request] += route.size_bytes
                 if route.copy not in pins:
                     pins[route.copy] = Pin(route.group, route.copy, request=request)
@@ -278,7 +284,19 @@ class Chunks:
             requests = [calls.make_command_request(pin, Pinned) for pin in pins.values()]
             self._cache._run_requests(requests, _compute_timeout_ms(len(pins)))
             self._record_pins(request)
-        return count
+
+    def renew_windows(self, windows: Iterable[Window]) -> None:
+        """Mark windows as used, and rank each with its chain. They need not be stored yet."""
+        requests = []
+        key_count = 0
+        for groups, chunk in windows:
+            key_count += len(groups)
+            for first in range(0, len(groups), LOCATE_AT_ONCE):
+                part = tuple(groups[first : first + LOCATE_AT_ONCE])
+                query = Locate(calls.CLIENT_PLACEHOLDER, "", part, prefix=False, ranked_with=chunk)
+                requests.append(calls.make_query_request(query, Located))
+        if not self._known.is_directory_down:
+            self._health.note(self._cache._run_requests(requests, _compute_timeout_ms(key_count)))
 
     def add_routes(self, routes: Sequence[Route]) -> None:
         """Let loads use the routes that another connection has looked up. Does no I/O."""

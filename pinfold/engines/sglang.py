@@ -19,7 +19,7 @@ from typing import Any, Final
 from uuid import uuid4
 
 from pinfold.core.ids import GroupId, Key, Layout, group_id
-from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
+from pinfold.engines.chunks import Chunks, Window, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
 from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
 from pinfold.engines.sglang_pools import POOLS as POOLS  # a released import path
@@ -282,7 +282,7 @@ class PinfoldStorage(HiCacheStorage):
         return {length for length, run in enumerate(runs) if run >= min(length, needed)}
 
     def _renew_windows(self, transfers: list[Any], prefix: list[str]) -> None:
-        """Mark the windows from which a request continues as used, even if SGLang has them itself.
+        """Mark the windows at the end of a prefix as used, and rank them with its chain.
 
         They are not a chain: the next turn needs other windows, so it would seem never to return.
         """
@@ -290,7 +290,8 @@ class PinfoldStorage(HiCacheStorage):
         for transfer in transfers:
             groups += self._make_ids(prefix[-_count_window_pages(transfer) :], transfer.name)
         if groups:
-            self._chunks.locate([groups], chain=False)
+            [last_page] = self._make_ids(prefix[-1:], "kv")
+            self._chunks.renew_windows([Window(groups, last_page)])
 
     def _is_supported(self, transfer: Any) -> bool:
         """Return whether a transfer's pool and hit policy are supported, and log once if not.
@@ -311,9 +312,11 @@ class PinfoldStorage(HiCacheStorage):
         return False
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
-        for transfer in transfers:
-            if transfer.hit_policy == PoolHitPolicy.ALL_PAGES and self._is_supported(transfer):
+        for transfer in filter(self._is_supported, transfers):
+            if transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
                 self._link_chain(transfer.keys or [], extra_info, transfer.name)
+            else:
+                self._renew_windows([transfer], transfer.keys or [])
         return {transfer.name: self._transfer_pages(transfer, store=True) for transfer in transfers}
 
     def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:

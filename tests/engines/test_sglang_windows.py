@@ -1,11 +1,10 @@
 """Sliding windows and recurrent states keep their hits in a cache that evicts."""
 
-from unittest.mock import Mock
-
 import pytest
 
 from pinfold import LocalCache
 from tests.engines.helpers import require_engine
+from tests.engines.lookup_log import record_lookups
 from tests.engines.test_sglang import (  # noqa: F401  fixtures
     make_host_pool,
     make_mamba_pool,
@@ -97,12 +96,13 @@ def test_window_of_a_popular_prefix_is_renewed(server, own_pages):
     assert server.look_up(make_pages(0, 1)) == 0, "nothing was evicted"
 
 
-def test_request_reports_one_chain_and_one_window(server, monkeypatch):
+def test_request_reports_one_chain_and_one_window(server):
     for turn in range(3):
         server.serve_turn("a", turn)
-    connection = server.storage._chunks._cache
-    monkeypatch.setattr(connection, "locate_chain", Mock(wraps=connection.locate_chain))
-    assert server.look_up(make_pages("a", 4), own_pages=2) == 4
-    chain, window = connection.locate_chain.call_args_list
-    assert (len(chain.args[0]), chain.kwargs["new_request"]) == (8, True)
-    assert not window.kwargs["new_request"]
+    with record_lookups() as lookups:
+        assert server.look_up(make_pages("a", 4), own_pages=2) == 4
+        chain, window = [lookup for lookup in lookups if lookup.touch]
+        assert (len(chain.groups), chain.chain) == (8, True)
+        assert (window.chain, window.ranked_with) == (False, chain.groups[5])
+        server.serve_turn("a", 3)
+    assert chain.groups[7] in [lookup.ranked_with for lookup in lookups], "the stored window"

@@ -117,6 +117,9 @@ class Draw:
 
     def build(self, kind: Any, **given: Any) -> Any:
         """Return an instance of `kind`. Half of its optional fields keep their defaults."""
+        if kind is commands.Locate:
+            # This draws no random number, so that saved seeds keep their actions.
+            given.setdefault("ranked_with", None if self.number % 3 else SPECS[0].group)
         for field in fields(kind):
             if (
                 field.name in RUN_FIELDS + LINK_FIELDS

@@ -117,6 +117,31 @@ def test_lookup_does_not_touch_the_groups_of_another_tenant():
     assert list(ctx.state.announced) == [C]
 
 
+@pytest.mark.parametrize("is_chunk_stored", [True, False])
+def test_window_gets_the_bonus_of_its_chunk(is_chunk_stored):
+    ctx = make_used_context()
+    ctx.state.announced[D] = MissedChunk(9, NOW, 5, 24, 4, 1)
+    add_group(ctx, "B")
+    usage.record_use_with_chunk(ctx, [B, C], A if is_chunk_stored else D)
+    usage.record_new_group(ctx, add_group(ctx, "C"))
+    assert [ctx.state.access[group].value for group in (B, C)] == [24, 24]
+
+
+def test_window_keeps_the_higher_value_of_another_chunk():
+    ctx = make_used_context()
+    ctx.state.access[add_group(ctx, "B")] = AccessStats(8, 100, 1, 90, 80, 0)
+    usage.record_use_with_chunk(ctx, [B], A)
+    assert ctx.state.access[B].value == 90
+
+
+def test_window_neither_touches_nor_follows_another_tenant():
+    ctx = make_used_context()
+    ctx.tenant = "u"
+    add_group(ctx, "B", tenant="u")
+    usage.record_use_with_chunk(ctx, [A, B], A)
+    assert ctx.state.access == {A: (7, 100, 3, 9, 4, 2), B: (12, NOW, 1, 20, 0, 0)}
+
+
 def test_directory_remembers_the_last_65536_missed_chunks():
     ctx = make_context()
     announced = ctx.state.announced = OrderedDict.fromkeys(range(65_536))
