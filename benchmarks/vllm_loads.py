@@ -29,10 +29,11 @@ import torch
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.measure import log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
+from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.paged import Piece
-from pinfold.engines.vllm.catalog import KeyTemplate, Options
-from pinfold.engines.vllm.manager import Transfer
+from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
+from pinfold.engines.vllm.transfer import Transfer
 from pinfold.engines.vllm.worker import TransferWorker
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import ON_CPU, TUNED_MALLOC, make_kv_transfer_config, make_model

@@ -26,6 +26,7 @@ VLLM = [
     "test_vllm_fences.py",
     "test_vllm_guards.py",
     "test_vllm_internals.py",
+    "test_vllm_lookups.py",
     "test_vllm_recompute.py",
     "test_vllm_reuse.py",
     "test_vllm_shards.py",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pinfold.engines.vllm.catalog import Prompt
+from pinfold.engines.lookups import Lookup
 from pinfold.engines.vllm.model import log
 
 
@@ -29,14 +29,16 @@ class Admission:
         """The most tokens that one request can load."""
         log.info("pinfold: the staging pool can load %d tokens at a time", self.tokens_max)
 
-    def try_admit(self, request: Any, computed_tokens: int, prompt: Prompt) -> bool:
+    def try_admit(self, request: Any, computed_tokens: int, lookup: Lookup | None) -> bool:
         """Reserve rows for what `request` can load. Return False if it has to wait."""
         if request.request_id in self._reserved:
             return True
         chunks = request.num_tokens // self._chunk_tokens - computed_tokens // self._chunk_tokens
-        if chunks > 0 and not all(chain.done() for chain in prompt.cached):
+        if chunks <= 0 or lookup is None:
+            return True
+        if lookup.is_pending():
             return False
-        if chunks <= 0 or not any(any(chain.result()[-chunks:]) for chain in prompt.cached):
+        if lookup.hit_tokens <= computed_tokens:
             return True  # there is nothing to load
         rows = min(chunks, self._chunks_max) * self._full_groups + self._window_rows
         is_full = bool(self._reserved) and sum(self._reserved.values()) + rows > self._rows

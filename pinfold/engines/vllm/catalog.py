@@ -9,20 +9,22 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache, partial
 from typing import Any, Final
 
-from attrs import define, field, frozen
+from attrs import define, frozen
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingCounterMetadata, OffloadingEvent
 
-from pinfold.core.ids import Key, Layout, group_id
+from pinfold.core.ids import Key, group_id
 from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
+from pinfold.engines.lookups import KeyTemplate, Lookup, SharedAnswers
 from pinfold.engines.vllm.model import (
     build_engine_identity,
     build_tier_identity,
     get_model_name,
     log,
 )
+from pinfold.engines.vllm.request_lookup import RequestLookup
 from pinfold.settings.units import parse_duration_ms
 
 METRIC: Final = "vllm:pinfold_chunks"
@@ -88,21 +90,6 @@ def _get_process_wide_outage_log(endpoint: str) -> Health:
     return Health(endpoint, log)
 
 
-@frozen
-class KeyTemplate:
-    """What the cache keys of one request's chunks have in common."""
-
-    tenant: str
-    identity: tuple[str, str]
-    adapter: str
-    root: str
-    blocks: int
-
-    def make_key(self, chunk: bytes, shard: int = 0) -> Key:
-        prefix = chunk.hex() + self.adapter + (f"/{shard}" if shard else "")
-        return Key(self.tenant, *self.identity, Layout(), prefix, self.blocks, root=self.root)
-
-
 class HandoffWait:
     """A bounded, non-blocking wait for chunks that another engine is storing."""
 
@@ -137,8 +124,8 @@ class Prompt:
     is_stale: bool = False
     """The weights changed while it ran, so its KV belongs to no identity."""
     handoff: HandoffWait | None = None
-    cached: list[Future[list[bool]]] = field(factory=list)
-    """For each chain passed to `mark_chain_used`, which of its chunks were readable then."""
+    lookup: RequestLookup | None = None
+    """None in a tier without `PinfoldConnector`, which sees no prompts."""
 
 
 class Catalog:
@@ -182,6 +169,7 @@ class Catalog:
         )
         self._chunks = options.connect(path)
         self._chunks.log_data_path(log)
+        self._answers = SharedAnswers(self._chunks, shards)
         self._prompts: dict[str, Prompt] = {}
         self.token_counts = Counter[str]()
         # Lookups must not queue behind transfers.
@@ -207,12 +195,27 @@ class Catalog:
         return self._prompts.setdefault(request, Prompt())
 
     def _end_request(self, request: str) -> None:
+        self.finish_lookup(request)
         self._chunks.end(request)
         self._prompts.pop(request, None)
 
     def release_pins(self, request: str) -> None:
         """Release the chunks that a request has looked up, once it has loaded what it needs."""
         self._chunks.release(request)
+        if lookup := self.get_lookup(request):
+            lookup.release_pins()
+
+    def finish_lookup(self, request: str) -> None:
+        if lookup := self.get_lookup(request):
+            lookup.finish()
+
+    def get_lookup(self, request: str) -> RequestLookup | None:
+        prompt = self._prompts.get(request)
+        return None if prompt is None else prompt.lookup
+
+    def _get_current_lookup(self, request: str) -> Lookup | None:
+        lookup = self.get_lookup(request)
+        return None if lookup is None else lookup.current
 
     def _make_key_template(self, request: str) -> KeyTemplate | None:
         """Return None if the request bypasses pinfold."""
@@ -237,21 +240,18 @@ class Catalog:
         for prompt in self._prompts.values():
             prompt.is_stale = is_stale
 
-    def mark_chain_used(self, request: str, keys: Sequence[Any]) -> None:
-        """Mark a prompt's whole chain as used, in every shard.
+    def start_lookup(self, request: Any, groups: Sequence[Any], *, is_handoff: bool) -> None:
+        """Look up a new request's whole prompt.
 
-        vLLM never looks up the chunks that it has itself, so they would otherwise be evicted as
-        unused.
+        That includes the chunks that vLLM has itself, which would otherwise be evicted as unused.
         """
-
-        def mark_shard_chains_used(template: KeyTemplate) -> list[bool]:
-            chains = [[template.make_key(key, n) for key in keys] for n in range(self._shards)]
-            return list(map(all, zip(*map(self._chunks.use, chains), strict=True)))
-
-        if keys and (template := self._make_key_template(request)):
-            self.get_request_lookup_record(request).cached.append(
-                self._poller.submit(mark_shard_chains_used, template)
-            )
+        make_template = partial(self._make_key_template, request.request_id)
+        prompt = self.get_request_lookup_record(request.request_id)
+        prompt.lookup = RequestLookup(request, groups, self._answers, self._poller, make_template)
+        if is_handoff:
+            self.start_handoff_wait(request.request_id, prompt.lookup.list_handoff_chunks())
+        else:
+            prompt.lookup.start()
 
     def start_handoff_wait(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
@@ -266,17 +266,6 @@ class Catalog:
         return (
             prompt is not None and prompt.handoff is not None and not prompt.handoff.is_finished()
         )
-
-    def _find_chunks(
-        self, template: KeyTemplate | None, chunks: Sequence[bytes], request: str, *, chain: bool
-    ) -> list[str]:
-        """Return each chunk's source or "", and pin the first chunks. Blocks, so use a thread."""
-        if template is None:
-            return [""] * len(chunks)
-        keys = self._make_keys(template, chunks)
-        found = self._chunks.find_sources(keys, len(keys) * self._shard_bytes, request, chain=chain)
-        shards = [found[i : i + self._shards] for i in range(0, len(found), self._shards)]
-        return ["+".join(sorted(set(sources))) if all(sources) else "" for sources in shards]
 
     def _publish_chunk_stored_events(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
         if self._announced is not None and template.identity == self.identity.name:

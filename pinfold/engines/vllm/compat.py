@@ -52,14 +52,6 @@ class ManagerBase(base.OffloadingManager):
     def complete_store(self, keys: Collection[Any], req_context: Any, **newer: Any) -> None:
         """Handle the end of a store in all workers."""
 
-    def finish_scheduling(self) -> None:
-        """Start the work that a step's lookups have queued."""
-
-    def on_schedule_end(self, context: Any) -> bool:
-        """Since 0.36, the result is whether an engine without requests must keep stepping."""
-        self.finish_scheduling()
-        return False
-
     def commit_hits(self, keys: Collection[Any], req_context: Any) -> Any:
         """Accept the chunks that 0.36 is about to load. Older versions have no such call."""
         return dict.fromkeys(keys, base.CacheHitSource.EXTERNAL_UNSPECIFIED) or None

@@ -1,0 +1,370 @@
+"""One lookup per request, which marks its prompt, finds and pins its hit, and shows what to store.
+
+A prompt has one sequence of chunks per KV cache group. With full attention the sequence is a chain,
+and a hit needs all of its chunks up to the hit's end. With a sliding window or a recurrent state, a
+hit needs only the last few: its window. Windows are searched with probes, which are not uses, or
+the windows of all earlier turns would stay cached.
+
+Concurrent requests share one `Answer` per chunk, so the directory is asked about a common prefix
+only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from concurrent.futures import CancelledError, Future
+from itertools import takewhile
+from math import inf
+from threading import Event, Lock
+from time import monotonic
+from typing import Final
+from weakref import WeakValueDictionary
+
+from attrs import define, field, frozen
+
+from pinfold.core.answers import Route
+from pinfold.core.ids import GroupId, Key, Layout, group_id
+from pinfold.engines.chunks import KEY_MS, Chunks, Window, describe_source
+
+LOOKUP_WAIT_S: Final = 1.5
+"""How long a request waits for its lookup. Each key that is resolved meanwhile adds `KEY_MS`."""
+SHARED_HIT_S: Final = 1.0
+"""How long a hit of an unfinished request also serves the requests that arrive after it."""
+SEARCH_GROWTH: Final = 4
+"""The factor by which each further probe for a window reaches farther back."""
+CachedShards = dict[bytes, Sequence[int]]
+"""The numbers of the cached shards of each chunk that has any."""
+
+
+@frozen(cache_hash=True)
+class KeyTemplate:
+    """What the cache keys of one request's chunks have in common."""
+
+    tenant: str
+    identity: tuple[str, str]
+    adapter: str
+    root: str
+    blocks: int
+
+    def make_key(self, chunk: bytes, shard: int = 0) -> Key:
+        prefix = chunk.hex() + self.adapter + (f"/{shard}" if shard else "")
+        return Key(self.tenant, *self.identity, Layout(), prefix, self.blocks, root=self.root)
+
+
+@frozen
+class ChunkSequence:
+    """A prompt's whole chunks in one KV cache group."""
+
+    chunks: Sequence[bytes]
+    chunk_tokens: int
+    window: int | None = None
+    """How many of the last chunks a hit needs, or None if it needs all."""
+
+    def select_needed(self, start: int, end: int) -> Sequence[bytes]:
+        """Return the chunks that extend a prefix of `start` tokens to one of `end` tokens."""
+        chunks = self.chunks[start // self.chunk_tokens : -(-end // self.chunk_tokens)]
+        return chunks if self.window is None else chunks[-self.window :]
+
+    def select_windows(self, first_end: int, last_end: int) -> Sequence[bytes]:
+        """Return the chunks of all windows that end in this range of tokens."""
+        first = max(0, first_end // self.chunk_tokens - (self.window or 0))
+        return self.chunks[first : -(-last_end // self.chunk_tokens)]
+
+
+@define(eq=False)
+class _Query:
+    """One exchange with the directory."""
+
+    done: Event = field(factory=Event)
+    done_s: float = inf
+    is_confirmed: bool = False
+    shared_until_s: float = inf
+    """When its request finished. A request that arrives later does not rely on its hits."""
+
+
+@define(eq=False)
+class Answer:
+    """What the engine knows about one chunk. It lasts as long as a request has the chunk."""
+
+    query: _Query
+    """The latest query about the chunk, which may still be running."""
+    routes: Sequence[Route | None] = ()
+    """The route of each shard."""
+    is_hit: bool = False
+    is_kept: bool = False
+    """Whether a request has pinned or renewed the chunk since the query."""
+    is_stored: bool = False
+    """Whether this engine has stored the chunk since the query."""
+
+    @property
+    def source(self) -> str:
+        """The nodes and tiers of the shards, as one name."""
+        names = {describe_source(route) for route in self.routes if route}
+        return "+".join(sorted(names))
+
+
+class SharedAnswers:
+    """The answers of all unfinished requests of one engine."""
+
+    def __init__(self, chunks: Chunks, shards: int) -> None:
+        self.chunks = chunks
+        self.shards = shards
+        self.lock = Lock()
+        self.by_chunk = WeakValueDictionary[tuple[KeyTemplate, bytes], Answer]()
+
+    def mark_stored(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
+        """Keep the other requests that have missed these chunks from storing them again."""
+        with self.lock:
+            for chunk in chunks:
+                answer = self.by_chunk.get((template, chunk))
+                if answer is not None and not answer.is_hit:
+                    answer.is_stored = True
+
+
+class Lookup:
+    """The lookup of one prompt. `run` blocks, so it belongs in another thread than the engine's.
+
+    `owner` names its pins. A hit has at most `tokens_max` tokens. Only the first lookup of a
+    request marks its chains as used.
+    """
+
+    result: Future[None]
+
+    def __init__(
+        self,
+        shared: SharedAnswers,
+        owner: str,
+        template: KeyTemplate,
+        sequences: Sequence[ChunkSequence],
+        tokens_max: int,
+        *,
+        is_first: bool,
+    ) -> None:
+        self._shared = shared
+        self._chunks = shared.chunks
+        self._owner = owner
+        self.template = template
+        self.sequences = sequences
+        self._chains = [each for each in sequences if each.window is None]
+        self._windowed = [each for each in sequences if each.window is not None]
+        self._step_tokens = max(each.chunk_tokens for each in sequences)
+        self._tokens_max = tokens_max
+        self._is_first = is_first
+        self.started_s = monotonic()
+        self._keys_at_start = self._chunks.answered_keys
+        self._queries: list[_Query] = []
+        self.answers: dict[bytes, Answer] = {}
+        self.local_tokens = 0
+        """The prefix that the engine has itself, once it has reported that. It needs no pins."""
+        self.hit_tokens = 0
+        self.has_expired = False
+        self.is_confirmed = True
+        """False if a query has failed, so that a miss may be wrong."""
+        self._chunks.begin(owner)
+
+    def is_pending(self) -> bool:
+        """Return whether to wait for the lookup. Let it expire if the directory is too slow."""
+        if self.has_expired:
+            return False
+        if self.result.done():
+            self.result.result()  # raises what `run` has raised
+            return False
+        waited_s = monotonic() - self.started_s
+        progress = self._chunks.answered_keys - self._keys_at_start
+        if waited_s < LOOKUP_WAIT_S + progress * KEY_MS / 1_000:
+            return True
+        self.has_expired = True
+        self.result.cancel()
+        chunk_count = len(self.list_needed(0, self._tokens_max))
+        self._chunks.record_expired_lookup(chunk_count * self._shared.shards, waited_s)
+        return False
+
+    def is_hit(self, chunk: bytes) -> bool:
+        return chunk in self.answers and self.answers[chunk].is_hit
+
+    def has_failed(self) -> bool:
+        """Return whether the lookup has ended without showing which chunks are missing."""
+        return not self.is_pending() and (self.has_expired or not self.is_confirmed)
+
+    def wait_until_confirmed(self) -> bool:
+        """Block until the lookup ends, and return whether it shows which chunks are missing."""
+        try:
+            self.result.result(LOOKUP_WAIT_S)
+        except (CancelledError, TimeoutError):
+            return False
+        return self.is_confirmed
+
+    def is_unsearched(self, chunk: bytes, end: int) -> bool:
+        """Return whether a chunk belongs to a window before the one that ended the search."""
+        if chunk in self.answers or end > self.hit_tokens:
+            return False
+        return any(chunk in each.select_needed(0, end) for each in self._windowed)
+
+    def count_hits_and_misses(self) -> None:
+        """Count the shards of the chunks that the engine lacks, but not the probes for windows."""
+        chunks = self._list_window(self.hit_tokens or self._tokens_max)
+        for chain in self._chains:
+            chunks += chain.select_needed(self.local_tokens, self._tokens_max)
+        outcomes = ["hit" if self.is_hit(chunk) else "miss" for chunk in chunks]
+        self._chunks.count_outcomes(outcomes * self._shared.shards)
+
+    def list_needed(self, start: int, end: int) -> list[bytes]:
+        """Return the chunks of all groups that extend `start` tokens to `end` tokens."""
+        return [chunk for each in self.sequences for chunk in each.select_needed(start, end)]
+
+    def find_cached_shards(self, chunks: Iterable[bytes]) -> CachedShards:
+        """Return the shards of these chunks that need no store."""
+        cached: CachedShards = {}
+        for chunk in filter(self.answers.__contains__, chunks):
+            answer = self.answers[chunk]
+            if answer.is_hit or answer.is_stored:
+                cached[chunk] = range(self._shared.shards)
+            elif any(answer.routes):
+                cached[chunk] = [shard for shard, route in enumerate(answer.routes) if route]
+        return cached
+
+    def release_pins(self) -> None:
+        self._chunks.end(self._owner)
+
+    def stop_sharing(self) -> None:
+        """Make later requests ask the directory themselves."""
+        for query in self._queries:
+            query.shared_until_s = min(query.shared_until_s, monotonic())
+
+    def run(self) -> None:
+        with self._chunks.measure_time("lookup"):
+            end = self._tokens_max
+            for chain in self._chains:
+                self._resolve(chain.chunks, is_chain=self._is_first)
+                hits = len(list(takewhile(self.is_hit, chain.chunks)))
+                end = min(end, hits * chain.chunk_tokens)
+            if self._windowed and (end or self.is_confirmed):
+                end = self._find_last_window(end)
+            self.hit_tokens = end
+            if self.is_confirmed:
+                self._keep_hit()
+
+    def _list_window(self, end: int) -> list[bytes]:
+        """Return the chunks of the windows and states at the last chunk boundary up to `end`."""
+        end -= end % self._step_tokens
+        return [chunk for each in self._windowed for chunk in each.select_needed(0, end)]
+
+    def _find_last_window(self, end: int) -> int:
+        """Return the longest prefix, of at most `end` tokens, whose windows are all cached.
+
+        That is usually where the previous turn ended, so the search goes backwards. Its cost
+        grows only with the tokens that must be recomputed.
+        """
+        step = self._step_tokens
+        end -= end % step
+        reach = step
+        # The request will store its own last window, unless that is cached.
+        wanted = self._list_window(self._tokens_max)
+        while True:
+            start = max(0, end - reach)
+            for each in self._windowed:
+                wanted += each.select_windows(start, end)
+            self._resolve([chunk for chunk in dict.fromkeys(wanted) if chunk not in self.answers])
+            # The window at position 0 is empty, so the search ends there at the latest.
+            for position in range(end, start - 1, -step):
+                if all(map(self.is_hit, self._list_window(position))):
+                    return position
+            if not self.is_confirmed:
+                return 0  # each further probe could wait for its timeout
+            end = start
+            reach *= SEARCH_GROWTH
+
+    def _keep_hit(self) -> None:
+        """Pin what the request will load, and renew the windows that it loads or stores."""
+        used = self._take_chunks_to_keep(self._list_window(self.hit_tokens))
+        last = self._list_window(self._tokens_max)
+        windows = []
+        if used:
+            windows.append(self._make_window(used, self.hit_tokens))
+        if self._take_chunks_to_keep(last):
+            windows.append(self._make_window(last, self._tokens_max))
+        if windows:
+            self._chunks.renew_windows(windows)
+        if self.hit_tokens > self.local_tokens:
+            # If not all chunks fit, the windows come first: a chain is useless without them.
+            for chain in self._chains:
+                needed = chain.select_needed(self.local_tokens, self.hit_tokens)
+                used += self._take_chunks_to_keep(needed)
+            routes = [route for chunk in used for route in self.answers[chunk].routes if route]
+            self._chunks.pin(routes, self._owner)
+
+    def _make_window(self, chunks: Sequence[bytes], end: int) -> Window:
+        shards = range(self._shared.shards)
+        groups = [group for shard in shards for group in self._make_ids(chunks, shard)]
+        if not self._chains:
+            return Window(groups, None)
+        prefix = self._chains[0].select_needed(0, end - end % self._step_tokens)
+        return Window(groups, group_id(self.template.make_key(prefix[-1])))
+
+    def _take_chunks_to_keep(self, chunks: Iterable[bytes]) -> list[bytes]:
+        """Return these chunks, except those that a concurrent request keeps."""
+        with self._shared.lock:
+            taken = [chunk for chunk in chunks if not self.answers[chunk].is_kept]
+            for chunk in taken:
+                self.answers[chunk].is_kept = True
+        return taken
+
+    def _resolve(self, chunks: Sequence[bytes], *, is_chain: bool = False) -> None:
+        """Get an answer for each chunk, from a concurrent request or else from the directory."""
+        query = _Query()
+        self._queries.append(query)
+        with self._shared.lock:
+            own = [chunk for chunk in chunks if self._try_claim(chunk, query)]
+            queries = {self.answers[chunk].query for chunk in chunks}
+        try:
+            if own and is_chain:
+                # The last shared chunk tells the eviction policy which prefix the rest continues.
+                first = max(0, chunks.index(own[0]) - 1)
+                self._ask_directory(query, chunks[first:], is_chain=True)
+            elif own:
+                self._ask_directory(query, own, is_chain=False)
+        finally:
+            query.done_s = monotonic()
+            query.done.set()
+        # Each of the others is already running in a thread, and waits for nothing but the cluster.
+        for each in queries:
+            each.done.wait()
+            self.is_confirmed &= each.is_confirmed
+
+    def _try_claim(self, chunk: bytes, query: _Query) -> bool:
+        """Assign a chunk to `query`, unless another query's answer will do."""
+        answer = self._shared.by_chunk.setdefault((self.template, chunk), Answer(query))
+        self.answers[chunk] = answer
+        if not self._can_reuse(answer):
+            answer.query = query
+            answer.is_kept = False
+            answer.is_stored = False
+        return answer.query is query
+
+    def _can_reuse(self, answer: Answer) -> bool:
+        query = answer.query
+        if not self._is_first:
+            return False  # the request asks again because the cache has changed
+        if query.done_s >= self.started_s:
+            return True
+        # An earlier miss is not reused, because the request that missed then stores the chunk.
+        is_recent = self.started_s < min(query.done_s + SHARED_HIT_S, query.shared_until_s)
+        return is_recent and answer.is_hit and query.is_confirmed
+
+    def _ask_directory(self, query: _Query, chunks: Sequence[bytes], *, is_chain: bool) -> None:
+        shards = [self._make_ids(chunks, shard) for shard in range(self._shared.shards)]
+        if is_chain:
+            found = self._chunks.locate(shards, chain=True)
+        else:
+            found = self._chunks.probe([group for shard in shards for group in shard])
+        query.is_confirmed = found.is_confirmed
+        for position, chunk in enumerate(chunks):
+            answer = self.answers[chunk]
+            routes = found.routes[position :: len(chunks)]
+            # A failed query must not take a hit away from the requests that have found it.
+            if found.is_confirmed or not answer.is_hit:
+                answer.routes = routes
+                answer.is_hit = all(routes)
+
+    def _make_ids(self, chunks: Iterable[bytes], shard: int) -> list[GroupId]:
+        return [group_id(self.template.make_key(chunk, shard)) for chunk in chunks]

@@ -1,0 +1,63 @@
+"""What the scheduler tells the workers about a load or a store."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import Any, Final
+
+from attrs import define, field, fields_dict
+
+from pinfold.core.answers import Route
+from pinfold.engines.lookups import CachedShards, KeyTemplate
+from pinfold.engines.paged import Piece
+
+LateAnswers = dict[int, CachedShards | None]
+"""The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""
+_list_route_fields: Final = attrgetter(*fields_dict(Route))
+
+
+@define
+class Transfer:
+    """The chunks of one load or store, as the scheduler sends them to every worker."""
+
+    request: str
+    template: KeyTemplate | None
+    """None if the request bypasses pinfold, which fails the transfer."""
+    chunks: list[bytes]
+    parents: dict[bytes, bytes] = field(factory=dict)
+    """For a store, the predecessor of each chunk that has one."""
+    pieces: list[Piece] = field(factory=list)
+    """The device blocks of each chunk."""
+    sources: dict[bytes, str] = field(factory=dict)
+    """For a load, where the lookup found each chunk."""
+    routes: list[bytes] = field(factory=list)
+    """For a load, the packed routes of each shard. A worker unpacks only its own."""
+    cached: CachedShards = field(factory=dict)
+    """For a store, the shards to skip."""
+    late_answer: int = 0
+    """If nonzero, the store's lookup is pending, and a later step sends `cached` under this ID."""
+
+    def assign_blocks(self, blocks: Any, blocks_per_chunk: int) -> None:
+        """Divide the blocks of vLLM's `GPULoadStoreSpec` among the chunks."""
+        ids = blocks.block_ids.tolist()
+        start = 0
+        for group, count in enumerate(blocks.group_sizes):
+            # A load can begin or end in the middle of a chunk.
+            first, end = blocks.block_indices[group] % blocks_per_chunk, start + count
+            while start < end:
+                taken = min(end - start, blocks_per_chunk - first)
+                self.pieces.append(Piece(group, first, ids[start : start + taken]))
+                start += taken
+                first = 0
+
+
+def pack_routes(routes: Iterable[Route | None]) -> bytes:
+    """Serialize routes as tuples, which takes much less of the engine's step than objects do."""
+    return pickle.dumps([_list_route_fields(route) for route in routes if route])
+
+
+def unpack_routes(packed: bytes) -> list[Route]:
+    """Read the result of `pack_routes`. It comes in a step's metadata, which vLLM pickles too."""
+    return [Route(*values) for values in pickle.loads(packed)]  # noqa: S301

@@ -1,0 +1,224 @@
+"""vLLM's real scheduler and a real connector for each rank, in one process and without a model.
+
+Prompts of any length then cost only what the scheduler and the connector do. Benchmarks also run
+this file in the last release.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import wait
+from contextlib import ExitStack, contextmanager
+from copy import copy
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import torch
+from vllm import SamplingParams
+from vllm.config import KVTransferConfig
+from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
+from vllm.engine.arg_utils import EngineArgs
+from vllm.utils.hashing import sha256
+from vllm.v1.core import kv_cache_utils
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine.core import register_all_kvcache_specs
+from vllm.v1.kv_cache_interface import FullAttentionSpec, MambaSpec, SlidingWindowSpec
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.request import Request
+from vllm.v1.structured_output import StructuredOutputManager
+
+from pinfold.engines.vllm import PinfoldConnector
+
+CHUNK_TOKENS = 16
+"""A chunk is one block. It stands for a real chunk of any length."""
+SETTLE_S = 300
+TRANSFER_WAIT_S = 0.05
+
+
+class Model(NamedTuple):
+    """The KV layout: one group with full attention, and those given here."""
+
+    window_groups: int = 0
+    window_chunks: int = 4
+    recurrent_groups: int = 0
+    ranks: int = 1
+    shard_bytes: int = 4_096
+    prompt_chunks_max: int = 512
+    step_chunks: int = 32
+
+    def make_layer_specs(self) -> dict[str, Any]:
+        elements = self.shard_bytes // torch.bfloat16.itemsize
+        attention = {
+            "block_size": CHUNK_TOKENS,
+            "num_kv_heads": 1,
+            "head_size": elements // CHUNK_TOKENS // 2,
+            "dtype": torch.bfloat16,
+        }
+        window = SlidingWindowSpec(**attention, sliding_window=self.window_chunks * CHUNK_TOKENS)
+        state = MambaSpec(
+            block_size=CHUNK_TOKENS,
+            shapes=((elements,),),
+            dtypes=(torch.bfloat16,),
+            mamba_cache_mode="align",
+        )
+        specs = [FullAttentionSpec(**attention)]
+        specs += [window] * self.window_groups + [state] * self.recurrent_groups
+        return {f"layers.{number}": spec for number, spec in enumerate(specs)}
+
+
+class ModellessEngine:
+    """A prompt is a list of numbers, one per chunk, to which the engine adds one token."""
+
+    def __init__(self, scheduler: Any, workers: Sequence[Any]) -> None:
+        self.scheduler = scheduler
+        self.workers = workers
+        self._aggregator = KVOutputAggregator(len(workers))
+        self._hasher = kv_cache_utils.get_request_block_hasher(CHUNK_TOKENS, sha256)
+        self._names = map(str, count())
+        self._cached_tokens: dict[str, int] = {}
+
+    def add(self, prompt: Sequence[int], **transfer_params: Any) -> str:
+        tokens = [number for number in prompt for _ in range(CHUNK_TOKENS)] + [0]
+        sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": transfer_params})
+        request = Request(next(self._names), tokens, sampling, None, block_hasher=self._hasher)
+        self._cached_tokens[request.request_id] = len(tokens)
+        self.scheduler.add_request(request)
+        return str(request.request_id)
+
+    def finish(self, *names: str) -> list[int]:
+        """Run until all work is done, and return the chunks that each request did not compute."""
+        deadline_s = time.monotonic() + SETTLE_S
+        while self.scheduler.has_requests():
+            assert time.monotonic() < deadline_s, "the engine hangs"
+            self.step()
+        return [self._cached_tokens.pop(name) // CHUNK_TOKENS for name in names]
+
+    def serve_cold(self, *prompts: Sequence[int], **transfer_params: Any) -> list[int]:
+        """Serve prompts together with an empty device cache, as another replica would."""
+        assert self.scheduler.kv_cache_manager.reset_prefix_cache()
+        return self.finish(*[self.add(prompt, **transfer_params) for prompt in prompts])
+
+    def step(self) -> None:
+        step = self.scheduler.schedule()
+        sampled = []
+        for name, tokens in step.num_scheduled_tokens.items():
+            self._cached_tokens[name] -= tokens
+            request = self.scheduler.requests[name]
+            sampled.append([1] if request.num_computed_tokens >= request.num_tokens else [])
+        names = list(step.num_scheduled_tokens)
+        positions = {name: position for position, name in enumerate(names)}
+        output = ModelRunnerOutput(names, positions, sampled)
+        output.kv_connector_output = self._run_workers(step)
+        self.scheduler.update_from_output(step, output)
+
+    def _run_workers(self, step: Any) -> Any:
+        meta = step.kv_connector_metadata
+        if not self.workers:  # vLLM's own offloading cannot copy on a CPU, so its jobs just end
+            jobs = dict.fromkeys([*meta.load_jobs, *meta.store_jobs], 1)
+            return KVConnectorOutput(
+                finished_recving={job.req_id for job in meta.load_jobs.values()},
+                kv_connector_worker_meta=OffloadingWorkerMetadata(jobs),
+            )
+        sent = pickle.dumps(meta)
+        for worker in self.workers:
+            received = pickle.loads(sent)  # noqa: S301
+            worker.handle_preemptions(received)
+            worker.bind_connector_metadata(received)
+            worker.start_load_kv(None)
+            worker.wait_for_save()
+        # Waiting for the transfers saves the CPU time of many empty steps.
+        jobs = [job for worker in self.workers for job in worker._worker._jobs.values()]
+        wait([part for job in jobs for part in job.steps], TRANSFER_WAIT_S)
+        outputs = []
+        for worker in self.workers:
+            results = worker.get_transfer_results(step.finished_req_ids)
+            report = KVConnectorOutput(
+                finished_recving=results.finished_recving,
+                failed_recving=results.failed_recving,
+                kv_connector_worker_meta=worker.build_connector_worker_meta(),
+            )
+            outputs.append(ModelRunnerOutput([], {}, [], kv_connector_output=report))
+        return self._aggregator.aggregate(outputs).kv_connector_output
+
+
+def _make_config(folder: str, model: Model, transfer: Any) -> Any:
+    shape = {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "hidden_size": 64 * model.ranks,
+        "num_attention_heads": model.ranks,
+        "max_position_embeddings": (model.prompt_chunks_max + 1) * CHUNK_TOKENS,
+    }
+    Path(folder, "config.json").write_text(json.dumps(shape))
+    config = EngineArgs(
+        folder,
+        skip_tokenizer_init=True,
+        dtype="bfloat16",
+        enforce_eager=True,
+        async_scheduling=False,
+        enable_prefix_caching=True,
+        tensor_parallel_size=model.ranks,
+        max_num_batched_tokens=model.step_chunks * CHUNK_TOKENS,
+        max_num_seqs=64,
+        disable_hybrid_kv_cache_manager=False,
+        kv_transfer_config=transfer,
+    ).create_engine_config()
+    config.cache_config.block_size = CHUNK_TOKENS
+    config.cache_config.kv_cache_layout = "LBHNC"
+    if model.recurrent_groups:
+        config.cache_config.mamba_cache_mode = "align"
+        config.cache_config.mamba_block_size = CHUNK_TOKENS
+    register_all_kvcache_specs(config)
+    return config
+
+
+def _start_worker(config: Any, kv: Any, model: Model, rank: int) -> Any:
+    config = copy(config)
+    config.parallel_config = copy(config.parallel_config)
+    config.parallel_config.rank = rank
+    worker = PinfoldConnector(config, KVConnectorRole.WORKER, kv)
+    pages = torch.zeros(kv.num_blocks, model.shard_bytes, dtype=torch.int8)
+    worker.register_kv_caches(dict.fromkeys(model.make_layer_specs(), pages))
+    return worker
+
+
+@contextmanager
+def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEngine]:
+    """Use `PinfoldConnector` if the options have an endpoint, and else vLLM's own offloading."""
+    is_pinfold = "endpoint" in options
+    if is_pinfold:
+        # Without a model, every load would be slower than recomputing.
+        options |= {"model": "m", "revision": "1", "recompute_slow_loads": False}
+    transfer = KVTransferConfig(
+        kv_connector="PinfoldConnector" if is_pinfold else "OffloadingConnector",
+        kv_connector_module_path="pinfold.engines.vllm" if is_pinfold else None,
+        kv_role="kv_both",
+        kv_connector_extra_config=options | {"blocks_per_chunk": 1},
+    )
+    with ExitStack() as stack:
+        config = _make_config(stack.enter_context(TemporaryDirectory()), model, transfer)
+        specs = model.make_layer_specs()
+        memory = (model.prompt_chunks_max + 8) * len(specs) * model.shard_bytes
+        caches = kv_cache_utils.get_kv_cache_configs(config, [specs], [memory])
+        kv = kv_cache_utils.generate_scheduler_kv_cache_config(caches)
+        kv.kv_cache_layout = "LBHNC"
+        config.cache_config.num_gpu_blocks = kv.num_blocks
+        kv_cache_utils.init_none_hash(sha256)
+        workers = []
+        if is_pinfold:
+            for rank in range(model.ranks):
+                workers.append(_start_worker(config, kv, model, rank))
+                stack.callback(workers[-1].shutdown)
+        with patch("pinfold.engines.vllm.connector.EngineHooks"):  # there are no weights to watch
+            outputs = StructuredOutputManager(config)
+            scheduler = Scheduler(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)
+        stack.callback(scheduler.connector.shutdown)
+        yield ModellessEngine(scheduler, workers)
