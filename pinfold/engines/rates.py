@@ -93,17 +93,3 @@ class Rates:
         for name in due:
             self._sources[name].next_probe_s = now_s + min(interval_s, PROBE_INTERVAL_MAX_S)
         return due
-
-
-class EngineUsage(NamedTuple):
-    """An engine's work besides the request in question, and its limits per step."""
-
-    requests: int
-    requests_max: int
-    prompt_tokens: int
-    """Those that running requests have yet to compute."""
-    tokens_max: int
-
-    @property
-    def has_spare_capacity(self) -> bool:
-        return 2 * self.requests < self.requests_max and self.prompt_tokens < self.tokens_max

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pinfold.engines.rates import SOURCES_MAX, EngineUsage, LoadSample, Rates
+from pinfold.engines.rates import SOURCES_MAX, LoadSample, Rates
 
 LOAD = {"ssd": 8}
 
@@ -61,10 +61,3 @@ def test_least_recently_measured_source_is_forgotten():
     for number in [*range(SOURCES_MAX), 0, SOURCES_MAX]:
         record_loads([1] * 3, rates, str(number))
     assert [rates.estimate_load_s({name: 8}) for name in "012"] == [1, 0, 1]
-
-
-def test_many_requests_or_a_full_step_leave_no_spare_capacity():
-    assert EngineUsage(0, 1, 0, 100).has_spare_capacity
-    assert EngineUsage(3, 8, 99, 100).has_spare_capacity
-    assert not EngineUsage(4, 8, 0, 100).has_spare_capacity
-    assert not EngineUsage(1, 8, 100, 100).has_spare_capacity

@@ -60,10 +60,8 @@ def start_engine(model, endpoint, extra=None, environment=None, patches=(), **op
 
     `extra` holds the connector's options, and `options` holds vLLM's. `patches` are functions
     that first run in the engine's process.
-
-    Unless `extra` asks for it, no hit is declined, because that depends on the host's load.
     """
-    extra = {"recompute_slow_loads": False} | (extra or {})
+    extra = extra or {}
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.engines.engine_process"])
     parent_end, child_end = context.Pipe()

@@ -64,7 +64,7 @@ def test_idle_engine_recomputes_slow_hits_until_they_recover(cluster, tmp_path, 
         assert count_loaded_tokens(llm, params=ticket) == 512, "a hand-off is never declined"
 
         assert llm.reset("plain")
-        others = llm.add_requests([[5], [6]], 900)
+        others = llm.add_requests([[5]], 900)
         [name], answers = llm.add_requests([PROMPT], 1), {}
         while name not in answers:
             answers |= llm.run_steps(1)

@@ -1,4 +1,4 @@
-"""Recomputes a hit instead of loading it, if that is clearly faster and the engine has capacity.
+"""Recomputes a hit instead of loading it, if that is clearly faster and the engine is idle.
 
 The scheduler times its prefills, and the workers report the times of their loads. To notice a
 recovery, the workers fetch some declined chunks in the background and discard them: a probe.
@@ -7,8 +7,7 @@ A hit is declined if all of these hold:
 
 - The slowest worker's load would take more than 50 ms, and more than 1.5 times as long as
   recomputing.
-- The engine has spare capacity: it has fewer other requests than half of `--max-num-seqs`, and the
-  running ones have less than one step of prefill left.
+- The engine has no other request. Otherwise it works on those during the load.
 - The request is not a hand-off.
 
 A source's rate is the best of its last three loads of similar or larger size, so the first three
@@ -34,11 +33,11 @@ from typing import Any
 from attrs import define
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
 
-from pinfold.engines.rates import EngineUsage, LoadSample, Rates
-from pinfold.engines.versions import require_attributes
+from pinfold.engines.rates import LoadSample, Rates
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
-from pinfold.engines.vllm.manager import Transfer, WorkerManager
-from pinfold.engines.vllm.model import ENGINE, log
+from pinfold.engines.vllm.manager import WorkerManager
+from pinfold.engines.vllm.model import log
+from pinfold.engines.vllm.transfer import Transfer
 
 
 @define
@@ -70,7 +69,6 @@ class RecomputePolicy:
 
     def __init__(self, manager: WorkerManager, *, may_decline: bool) -> None:
         scheduler = find_starting_scheduler()
-        require_attributes(ENGINE, scheduler, "max_num_running_reqs", "max_num_scheduled_tokens")
         self._scheduler, self._manager = weakref.proxy(scheduler), manager
         self._may_decline = may_decline
         self.rates = Rates()
@@ -83,24 +81,15 @@ class RecomputePolicy:
         """Return whether to recompute the hit that follows a request's computed tokens."""
         if not self._may_decline or self._manager.get_request_lookup_record(request).handoff:
             return False
-        usage, end = self._read_usage(), computed_tokens + hit_tokens
-        if not usage.has_spare_capacity:
+        if self._scheduler.get_num_unfinished_requests() > 1:
             return False
+        end = computed_tokens + hit_tokens
         sources = self._manager.find_hit_sources(request, computed_tokens, end)
-        prefill_s = self.rates.estimate_prefill_s(usage.prompt_tokens + hit_tokens, end)
+        prefill_s = self.rates.estimate_prefill_s(hit_tokens, end)
         if not self.rates.is_load_too_slow(Counter(sources.values()), prefill_s):
             return False
         self._declined[request] = hit_tokens, sources
         return True
-
-    def _read_usage(self) -> EngineUsage:
-        scheduler = self._scheduler
-        return EngineUsage(
-            scheduler.get_num_unfinished_requests() - 1,
-            scheduler.max_num_running_reqs,
-            sum(max(0, r.num_prompt_tokens - r.num_computed_tokens) for r in scheduler.running),
-            scheduler.max_num_scheduled_tokens,
-        )
 
     def start_step(self, scheduler_output: Any) -> Transfer | None:
         """Time the step's new prompts, and count its declined hits. Return a probe, if due."""
@@ -121,7 +110,7 @@ class RecomputePolicy:
 
     def _make_probe(self, request: str, sources: dict[bytes, str], now_s: float) -> Transfer | None:
         due = self.rates.take_sources_to_probe(Counter(sources.values()), now_s)
-        chunks = {chunk: source for chunk, source in sources.items() if source in due}
+        chunks = [chunk for chunk, source in sources.items() if source in due]
         return self._manager.prepare_probe(request, chunks) if chunks else None
 
     def _on_step_end(self, update: Any, scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
