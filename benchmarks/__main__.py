@@ -10,7 +10,7 @@ growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,0
 These run only if named:
 
 usable_hits     usable prefix hits of a full cache
-cells           directory CPU of two cells against one, and a capacity model
+cells           directory CPU of two cells against one
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
 first_token     a small transformer's time to first token from each tier, for `make gpu`

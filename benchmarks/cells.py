@@ -1,10 +1,4 @@
-"""Directory CPU of two cells against one, and a capacity model based on the measured costs.
-
-The model runs the vLLM adapter's calls with one connection per rank and real bytes, on one node
-with 6 GiB of DRAM (15 GiB for the 70B model). A conversation has two turns of 4,096 new tokens,
-stored 2,048 per step. Shorter turns or steps cost more per token, as do chunks that are stored one
-at a time during decoding. The tokens per GPU derive from DeepSeek's published daily totals.
-"""
+"""Directory CPU of two cells against one."""
 
 from __future__ import annotations
 
@@ -14,8 +8,7 @@ from statistics import median
 
 import pinfold
 from benchmarks.engine_load import read_cpu_us
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
-from benchmarks.sharded_engine import start_engine_on_full_cache
+from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -23,21 +16,6 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 """Requests per conversation, new chunks per request, and conversations per round."""
 CHUNK = [bytes(4_096)]
-TOKENS_PER_GPU_S, TURN_TOKENS, STEP_TOKENS = 2_800, 4_096, 2_048
-CACHED_TURNS = 12
-"""The size of the cache. A much smaller one can evict a conversation between its turns."""
-CPU_BUDGET_US = 600_000
-"""The CPU time that a directory may use per second."""
-TOKEN_BYTES = {"8B": 128 << 10, "70B": 320 << 10}
-ENGINES = (
-    ("8B", 1, 256),
-    ("8B", 2, 256),
-    ("8B", 8, 256),
-    ("8B", 8, 64),
-    ("70B", 4, 256),
-    ("70B", 8, 256),
-)
-"""The model, the shards and the tokens per chunk."""
 PREFIXES = map(str, count())
 
 
@@ -67,30 +45,6 @@ def serve_conversations(engines: list[pinfold.Connection]) -> None:
             cache.release_request("r")
             assert hits == request * NEW_CHUNKS
             assert all(isinstance(each, pinfold.PutDone) for each in stored)
-
-
-def measure_engine(model: str, shards: int, tokens: int) -> tuple[str, ...]:
-    """Return a table row for conversations of two turns, each with `TURN_TOKENS` new tokens."""
-    shard_bytes, new = TOKEN_BYTES[model] * tokens // shards, TURN_TOKENS // tokens
-    log_progress(f"  {model}, {shards} shards, {tokens} tokens")
-    dram_bytes = CACHED_TURNS * TURN_TOKENS * TOKEN_BYTES[model]
-    with start_engine_on_full_cache(shards, shard_bytes, dram_bytes) as engine:
-        costs_us = []
-        for chains in [engine.make_prompt(2 * new) for _ in range(5)]:
-            first = engine.measure_request_us(
-                [each[:new] for each in chains], STEP_TOKENS // tokens
-            )
-            costs_us.append(first + engine.measure_request_us(chains, STEP_TOKENS // tokens, new))
-    token_us = median(costs_us) / 2 / TURN_TOKENS
-    gpus = CPU_BUDGET_US / token_us / TOKENS_PER_GPU_S
-    return (
-        model,
-        str(shards),
-        str(tokens),
-        f"{shard_bytes / 2**20:g}",
-        f"{token_us:.2f}",
-        f"{gpus:.0f}",
-    )
 
 
 def run(size: RunSize) -> SectionResult:
@@ -147,9 +101,4 @@ def run(size: RunSize) -> SectionResult:
     result.tables.append(
         Table("Measured directory CPU, medians of interleaved rounds", ("Work", "CPU"), rows)
     )
-    head = ("Model", "Shards", "Tokens per chunk", "MiB per shard", "µs per new token", "GPUs")
-    title = (
-        "Directory CPU for the vLLM adapter's calls, and the GPUs that one directory would serve"
-    )
-    result.tables.append(Table(title, head, [measure_engine(*each) for each in ENGINES]))
     return result

@@ -1,4 +1,4 @@
-"""The calls of the vLLM adapter's scheduler and workers, without vLLM, on a cluster of processes.
+"""An engine with several ranks that calls `Chunks`, on a cluster of processes.
 
 `benchmarks.runs` also runs this file in an older release, so it uses only released interfaces.
 """
