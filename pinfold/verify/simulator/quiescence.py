@@ -111,6 +111,8 @@ def _list_cleanup_blockers(run: Run) -> list[str]:
     ]
     blockers += [f"session {session} has not ended" for session in directory.sessions]
     blockers += [f"{waiter} waits" for waiter in directory.waiters]
+    blockers += [f"group {key.hex()[:6]} is queued for work" for key in directory.unsettled]
+    blockers += [f"a copy's timer is due at {due}" for due in directory.timed]
     blockers += [
         f"{copy.id} is being freed"
         for copies in directory.copies.values()
