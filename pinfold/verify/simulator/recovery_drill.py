@@ -213,6 +213,7 @@ class RecoveryDrill(Walker):
         first, second = reversed(nodes) if self.rng.flip_coin() else nodes
         if adopt:
             self._check_unfinished_copies(first)
+            self._check_slow_identification(first)
         self._send_inventory(first, orders.Identify(()))
         self._execute_orders()
         if self.stores:
@@ -271,6 +272,25 @@ class RecoveryDrill(Walker):
                 require(waits and not ready.send, "COPY-2", f"a restore does not wait for {entry}")
             else:
                 require(ready.send and not waits, "COPY-2", f"a restore does not free {entry}")
+
+    def _check_slow_identification(self, node: Node) -> None:
+        """LIVE-1: the order to identify a file is repeated, and a late response still counts."""
+        unknown = InventoryEntry(CopyId(0, 1, 7), Condition.VERIFIED, b"?", Tier.SSD, slots=1)
+        directory = self.directory.copy()
+        stamp = self.stamp(node)  # no order arrives during the first two inventories
+        for snapshot in 1, 2:
+            inventory = reports.Inventory(*stamp, snapshot, part=0, parts=1, entries=(unknown,))
+            sent = [each.message for each in directory.step(inventory, self.now).send]
+            kinds = [type(each.body) for each in sent if type(each) is orders.Order]
+            require(orders.Identify in kinds, "LIVE-1", "a restore does not ask about a file")
+        after_first_order = stamp._replace(number=stamp.number + 1)
+        identified = evolve(unknown, spec=SPECS[0], slots=SPECS[0].slots)
+        response = reports.Inventory(
+            *after_first_order, snapshot=3, part=0, parts=1, entries=(identified,)
+        )
+        directory.step(response, self.now)
+        is_ignored = is_awaited(directory.state, node.name)
+        require(not is_ignored, "LIVE-1", "a restore never ends if a node responds slowly")
 
     def _execute_orders(self) -> None:
         while self.orders:
