@@ -35,7 +35,6 @@ EXTENDED_TESTS = (
     "tests/backends/test_tier_ssd.py::test_kill_at_any_step_leaves_whole_copy_or_none",
     "tests/client/test_interrupts.py",
     "tests/core/directory/test_check_walk.py",
-    "tests/core/directory/test_directory_walk.py",
     "tests/core/test_mixed_sizes.py",
     "tests/loops/test_isolation.py",
     "tests/loops/test_slow_storage.py",

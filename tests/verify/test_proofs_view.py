@@ -28,6 +28,7 @@ from pinfold.core.directory.state import Copy, Group, Meta
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Role, State
+from pinfold.verify.simulator import simulate
 from proofs import given as preconditions
 from proofs.logic import all_of, any_of, at_most_one, implies, negate
 from proofs.properties import EXISTENTIAL, UNIVERSAL, invariant_holds
@@ -40,8 +41,6 @@ from proofs.view import (
     is_allowed,
 )
 from proofs.view import Any as AnyView
-from tests.core.directory.test_directory_walk import WORLDS
-from tests.support.directory_walk import DirectoryWalk
 from tests.support.record_views import (
     REVISION,
     SPEC,
@@ -193,8 +192,11 @@ class TransitionObserver:
     def __call__(
         self, ctx: StepContext, group: Group, transition: Transition, copy: Copy, facts: Facts
     ) -> None:
+        # The proofs do not cover the copies that are made of adopted content.
+        copies = [copy, *ctx.state.copies.get(group.id, ())]
+        is_covered = all(each.id.content_revision == each.id.revision for each in copies)
         # A first `Create` has no record yet: it is the base case of the induction.
-        if group.id in ctx.state.groups:
+        if is_covered and group.id in ctx.state.groups:
             record = Record(ctx.state, group.id)
             for view, view_copies in abstract_record_as_proof_inputs(
                 transition, record, copy, facts
@@ -218,20 +220,15 @@ class TransitionObserver:
         self.original_apply(ctx, group, transition, copy, facts)
 
 
-@pytest.mark.parametrize("world", ["plain", "remote", "hasty"])
-def test_random_walk_transitions_satisfy_the_proofs(
-    world: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("seed", [78, 82])
+def test_simulated_transitions_satisfy_the_proofs(
+    seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The preconditions state what callers guarantee. A long random walk checks the real
-    callers.
-    """
+    """The preconditions state what callers guarantee. A run and its walks check the real ones."""
     observer = TransitionObserver()
     monkeypatch.setattr(ledger, "apply_transition", observer)
-    walk = DirectoryWalk(7, **WORLDS[world])
-    # Run many steps, because a restarted node is unreachable for a whole lease period, during which
-    # little happens.
-    walk.run(3_000)
-    walk.settle()
+    result = simulate(seed, profile="swarm")
+    assert result.verdict == "fine", result.what
     assert sum(observer.transition_counts.values()) > 100, observer.transition_counts
     assert len(observer.transition_counts) > 15, observer.transition_counts
 

@@ -1,6 +1,7 @@
 """The swarm's walks on copies of the directory and of a node."""
 
 import pytest
+from attrs import fields
 
 from pinfold.core.directory.handlers import sessions
 from pinfold.core.directory.recovery import rollback
@@ -19,6 +20,31 @@ def test_walks_do_not_affect_the_run(monkeypatch):
     for walk in (DirectoryWalk, NodeWalk):
         monkeypatch.setattr(walk, "run", lambda _: None)
     assert (walked.verdict, walked.digest) == ("fine", run_swarm().digest)
+
+
+def list_dict_ids(state):
+    """Return the identities of a state's tables, and of the tables inside them."""
+    values = [getattr(state, field.name) for field in fields(type(state))]
+    outer = [value for value in values if type(value) is dict]
+    inner = [value for table in outer for value in table.values() if type(value) is dict]
+    return [id(table) for table in outer + inner]
+
+
+def test_copy_of_a_walked_state_shares_no_dict(monkeypatch):
+    states = []
+    reload = DirectoryWalk.reload
+
+    def record_and_reload(walk):
+        states.append(walk.state)
+        reload(walk)
+
+    monkeypatch.setattr(DirectoryWalk, "reload", record_and_reload)
+    assert run_swarm().verdict == "fine"
+    assert any(state.holds for state in states)
+    for state in states:
+        copied = state.copy()
+        assert copied == state
+        assert set(list_dict_ids(state)).isdisjoint(list_dict_ids(copied))
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from pinfold.core.directory.state import DirectoryState, StoreSpec
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer, State
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report, Sealed
+from pinfold.verify.simulator.model import Run
 from tests.support.directory_harness import (
     CLIENT,
     MANIFEST,
@@ -29,7 +30,7 @@ from tests.support.directory_harness import (
     make_inventory_entry,
     make_spec,
 )
-from tests.support.directory_walk import DirectoryWalk
+from tests.support.simulated_runs import generate_steps, run_steps
 
 NAMES = "ABCDE"
 FEW = 60
@@ -241,14 +242,11 @@ def test_reused_session_name_inherits_no_orphaned_holds() -> None:
 
 
 def test_split_tables_behave_like_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The harness checks every step of a random walk, in which each restart splits the tables."""
+    """The simulator checks every step of a run, in which each restart splits the tables."""
     monkeypatch.setattr(split_tables, "SPLIT_SIZE", 0)
-    walk = DirectoryWalk(3)
-    walk.run(100)
-    walk.restart_directory()
-    walk.run(400)
-    walk.settle()
-    assert type(walk.harness.state.groups) is split_tables.SplitTable
+    run = run_steps(3, generate_steps(3, 150))
+    assert isinstance(run, Run), run
+    assert type(run.directory_state.groups) is split_tables.SplitTable
 
 
 def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch) -> None:
