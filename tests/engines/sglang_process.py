@@ -44,11 +44,20 @@ def copy_to_host(pool, _device_pool, host, device, *_):
     pool.v_buffer[host] = torch.stack([each[device] for each in pool.device_v_buffers], 1)
 
 
+def encode_page(tokens):
+    """Encode as SGLang's radix tree does, which computes the hashes of the pages to store."""
+    if max(tokens) >= 2**32:  # the tokens of an image contain its hash
+        return b"\xff" + array("Q", tokens).tobytes()
+    return array("I", tokens).tobytes()
+
+
 def hash_pages(tokens, prior, page_size=None):
-    tokens, hashes = array("I", list(tokens)), []
+    tokens = list(tokens)
+    hashes = []
     step = page_size or len(tokens)
     for start in range(0, len(tokens), step):
-        prior = hashlib.sha256((prior or b"") + tokens[start : start + step].tobytes()).digest()
+        page = encode_page(tokens[start : start + step])
+        prior = hashlib.sha256((prior or b"") + page).digest()
         hashes.append(prior.hex())
     return hashes if page_size else hashes[0]
 

@@ -12,7 +12,7 @@ from pinfold import connect
 from tests.engines import test_sglang_engine
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import IMAGES, make_image_model
-from tests.engines.safety.image_model import make_pixtral, make_pixtral_weights
+from tests.engines.safety.image_model import IMAGE_TOKENS, make_gemma3, make_gemma3_weights
 from tests.engines.test_lmcache_engine import (
     CHUNK_TOKENS,
     LMCacheServer,
@@ -155,7 +155,7 @@ class LMCache(Vllm):
 
 
 class SGLang(Driver):
-    make_image_model = staticmethod(make_pixtral)
+    make_image_model = staticmethod(make_gemma3)
 
     def __init__(self, engine, lora, options):
         self.engine = engine
@@ -171,6 +171,7 @@ class SGLang(Driver):
             flags += [f"--lora-paths=adapter={lora}", "--lora-backend=torch_native"]
         else:
             flags.remove("--skip-tokenizer-init")
+            flags.append("--enable-multimodal")
         extras = []
         for file in (folder / "one.revision", folder / "other.revision"):
             file.write_text("initial")
@@ -182,7 +183,7 @@ class SGLang(Driver):
         request = {"input_ids": prompt}
         if image:
             words = " ".join(f"w{token}" for token in prompt)
-            request = {"prompt": f"[IMG] {words}", "image_data": make_image(image)}
+            request = {"prompt": f"<start_of_image> {words}", "image_data": make_image(image)}
         lora = "adapter" if with_lora else None
         answer = self.engine.ask(**request, cache_salt=salt, lora_path=lora)
         self.flush()
@@ -214,7 +215,7 @@ class Transformers(Driver):
     """transformers has no cache salt, so a tenant takes its place."""
 
     shares_images = False
-    make_image_model = staticmethod(make_pixtral_weights)
+    make_image_model = staticmethod(make_gemma3_weights)
 
     def __init__(self, model, cache, lora):
         import transformers
@@ -231,7 +232,7 @@ class Transformers(Driver):
             config.layers_to_transform = [0]  # or the other layer would get random weights
             self._model = PeftModel.from_pretrained(base, lora, config=config)
         else:
-            self._model = transformers.LlavaForConditionalGeneration.from_pretrained(model)
+            self._model = transformers.Gemma3ForConditionalGeneration.from_pretrained(model)
 
     @classmethod
     @contextmanager
@@ -256,7 +257,7 @@ class Transformers(Driver):
 
         options = {"max_new_tokens": 8, "return_dict_in_generate": True, "output_logits": True}
         if image:
-            prompt = [self._model.config.image_token_index] * 64 + prompt
+            prompt = [self._model.config.image_token_index] * IMAGE_TOKENS + prompt
             options["pixel_values"] = torch.zeros(1, 3, 32, 32)
             options["pixel_values"][0, ["red", "green", "blue"].index(image)] = 1
         with self._model.disable_adapter() if self.lora and not with_lora else nullcontext():

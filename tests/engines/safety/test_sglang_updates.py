@@ -149,7 +149,8 @@ def test_backend_attached_at_run_time_follows_updates(endpoint, initial, trained
 
 
 @SLOW
-def test_update_reaches_every_rank(endpoint, initial, trained, tmp_path):
+def test_update_reaches_every_rank(endpoint, initial, trained, tmp_path, monkeypatch):
+    monkeypatch.setenv("SGLANG_CPU_OMP_THREADS_BIND", "0|1")  # or each rank needs a NUMA node
     lora = make_lora(tmp_path / "lora", 1)
     with SGLang.start_pair(initial, endpoint, tmp_path, lora, "--tp-size=2") as (one, other):
         assert count_shared_tokens(one, other) == (ALL, ALL)
