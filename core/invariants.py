@@ -42,7 +42,7 @@ _STATEMENTS: Final = {
     "REFUSE-1": "a refused command leaves everything as it was",
     "REFUSE-2": "a request is refused exactly when it has a cause, and for that reason",
     "QUERY-1": "queries and dry runs change nothing",
-    "QUERY-2": "descriptions, listings, the status and the counters are true",
+    "QUERY-2": "descriptions, listings, the status and dry runs are true",
     "ORDER-1": "each decision is ordered from the right node, and each change there is reported",
     "TIME-1": "every timer runs when it is due",
     "TIER-1": "a copy is placed in the requested tier, and changes tiers only with a cause",

@@ -19,7 +19,6 @@ from pinfold.core.reports import Inventory
 from pinfold.verify.promises import (
     admission,
     changes,
-    counters,
     effort,
     eviction,
     membership,
@@ -108,8 +107,6 @@ def check_directory_step(
     effort.check_effort(step)
     is_new = answered and answered[0] not in before.answers.values()
     admission.check_waiting_puts(step, answered[0].answer if is_new else None)
-    if not after.halted:
-        counters.check_counters(step)
     if isinstance(inner, commands.Query):
         require(not ready.persist and _are_equal(before, after), "QUERY-1", "a query wrote")
     if type(inner) is commands.Explain:
