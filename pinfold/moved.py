@@ -155,7 +155,7 @@ MOVED: Final = {
         "words": "formatting",
     },
     "pinfold.verify.mutants": {"planting": "patching"},
-    "pinfold.verify.promises": {"counters": "queries"},
+    "pinfold.verify.promises": {"counters": "queries", "peers": "client"},
     "pinfold.verify.simulator": {
         "end": "quiescence",
         "faults": "faulty_io",

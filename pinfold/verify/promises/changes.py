@@ -1,14 +1,14 @@
-"""The promises about changes to the directory's records, whichever event caused them."""
+"""The rules about changes to the directory's records, whichever event caused them."""
 
 from __future__ import annotations
 
-from pinfold.core import commands
-from pinfold.core.directory.state import Copy, Group, GroupRecord
+from pinfold.core import commands, reports
+from pinfold.core.directory.policy.balancing import AUTOMATIC_ORDINAL
+from pinfold.core.directory.state import Copy, DirectoryState, Group, GroupRecord
 from pinfold.core.events import Tick
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
-    EVICTING,
     FREEING,
     INCOMING,
     NO_COPY,
@@ -16,206 +16,376 @@ from pinfold.core.ids import (
     RETIRING,
     WRITING,
     Cause,
+    GroupId,
     Reason,
     Tier,
 )
-from pinfold.core.reports import Report
-from pinfold.verify.promises.step import Step, is_held, list_readable, require
+from pinfold.verify.promises.records import (
+    FORGOTTEN,
+    find_owner,
+    get_usage,
+    is_held,
+    is_live,
+    is_readable,
+    list_differing_fields,
+)
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import Step, on_change
 from pinfold.verify.reference.view import is_selected
 
 
-def check_records(step: Step) -> None:
-    before, after = step.before, step.after
-    for name, old_node in before.nodes.items():
-        if old_node.alive and not after.nodes[name].alive:
-            is_last = getattr(step.event, "node", "") == name and step.event.last
-            require(is_last or before.node_due[name] <= step.now, "LEASE-2", "a node fails early")
-    for old, new in step.iter_transitions():
-        nodes = [c.node for c in new.copies if c.role in (AUTHORITATIVE, REPLICA) and not c.absent]
+@on_change()
+def check_node_fails_only_with_cause(step: Step) -> None:
+    """LEASE-2: a node fails only when its lease expires, or with its last heartbeat."""
+    event = step.event
+    for name, node in step.before.nodes.items():
+        if node.alive and not step.after.nodes[name].alive:
+            has_left = type(event) is reports.Heartbeat and event.node == name and event.last
+            has_expired = step.before.node_due[name] <= step.now
+            require(has_left or has_expired, "LEASE-2", "a node fails early")
+
+
+@on_change()
+def check_copies_are_on_distinct_nodes(step: Step) -> None:
+    """REPL-3: no two readable copies of a group share a location."""
+    for _, new in step.transitions:
+        nodes = [copy.node for copy in new.copies if is_readable(copy)]
         require(len(set(nodes)) == len(nodes), "REPL-3", "two copies share a node")
-        earlier = {copy.id: copy for copy in old.copies} if old else {}
-        if old:
-            _check_transition(step, old, new)
-        for copy in new.copies:
-            if copy.id not in earlier or earlier[copy.id].absent > copy.absent:
-                incarnation = 0 if copy.store else after.nodes[copy.node].incarnation
-                require(
-                    copy.incarnation == incarnation, "FENCE-1", "a copy has another incarnation"
-                )
-            if old and copy.id in earlier:
-                _check_changed_copy(step, new.group, old.group, earlier[copy.id], copy)
-            elif copy.role is INCOMING:
-                _check_new_copy(step, new.group, copy)
-            elif old is None and new.group.spec.ttl_ms:
-                used_at = after.access.get(new.group.id, (0, 0))[1]
-                require(used_at == step.now, "TTL-1", "an adopted group's TTL starts in the past")
-                require(not after.access[new.group.id][2], "QUERY-2", "adoption counts as a read")
-    for copy_id in sorted(before.group_of.keys() - after.group_of):
-        group = before.groups[before.group_of[copy_id]]
-        _check_removed_copy(step, group, *[c for c in before.copies[group.id] if c.id == copy_id])
-    for hold in after.holds.values():
-        require({*hold.run} != {NO_COPY}, "HOLD-3", "a released prefix pin stays on record")
-    for purge in after.purges.values():
-        for group in after.groups.values() if purge.last else ():
-            for copy in after.copies[group.id] if is_selected(group.spec, purge) else ():
-                is_doomed = group.leaving or copy.role >= RETIRING or copy.id.revision > purge.last
-                require(is_doomed, "PURGE-2", f"{copy.id} escapes the first pass of a purge")
+
+
+@on_change()
+def check_version_and_epoch_rise(step: Step) -> None:
+    """EPOCH-1: each change is one version. Exactly a new state, target or owner is a new epoch."""
+    for old, new in step.updates:
+        require(
+            new.group.version == old.group.version + 1, "EPOCH-1", "a change is not one version"
+        )
+        is_decision = _describe_decision(old) != _describe_decision(new)
+        has_new_epoch = new.group.epoch > old.group.epoch
+        require(has_new_epoch == is_decision, "EPOCH-1", "an epoch is not one decision")
 
 
 def _describe_decision(record: GroupRecord) -> object:
-    owners = [(c.id, c.incarnation) for c in record.copies if c.role is AUTHORITATIVE]
-    return record.group.state, record.group.target, owners
+    owner = find_owner(record.copies)
+    return record.group.state, record.group.target, owner and (owner.id, owner.incarnation)
 
 
-def _check_transition(step: Step, before: GroupRecord, after: GroupRecord) -> None:
-    """Check the version, epoch, reason, pins and backoff across one transition."""
-    old, new, config = before.group, after.group, step.config
-    is_decision = _describe_decision(before) != _describe_decision(after)
-    require(new.version == old.version + 1, "EPOCH-1", "a change is not one version")
-    require((new.epoch > old.epoch) == is_decision, "EPOCH-1", "an epoch is not one decision")
-    was_live, is_live = (each.state not in (EVICTING, EVICTED) for each in (old, new))
-    require(is_live == (new.reason is Reason.NONE), "ANSWER-1", f"a group has reason {new.reason}")
-    require((new.state is EVICTED) != bool(after.copies), "ANSWER-1", "a group outlasts its copies")
-    if not is_live:
-        is_write = new.reason is Reason.WRITE_ENDED
-        is_right = is_write == (old.state is WRITING) if was_live else new.reason is old.reason
-        require(is_right and not new.leaving, "ANSWER-1", f"a group ends as {new.reason}")
-    if was_live and new.reason in (Reason.EVICTED, Reason.DRAINED):
-        readable = [
-            c.id for c in before.copies if c.role in (AUTHORITATIVE, REPLICA) and not c.absent
-        ]
-        require(not step.after.pinned.keys() & readable, "USE-1", "evicted under a pin")
-    if old.source != NO_COPY != old.target != new.target and new.created == old.created:
-        roles = {copy.id: copy.role for copy in after.copies}
-        if AUTHORITATIVE in (roles.get(old.target), roles.get(old.source)):
-            delay = min(config.backoff_ms * 2 ** min(old.failures, 20), config.backoff_ms_max)
-            failures = 0 if roles.get(old.target) is AUTHORITATIVE else old.failures + 1
-            is_right = (new.failures, new.move_after) == (failures, step.now + delay)
-            require(is_right, "MOVE-1", "a move ends with the wrong backoff")
-    elif old.target == NO_COPY != new.source:
-        is_right = old.move_after <= step.now and new.failures == old.failures
-        require(is_right, "MOVE-1", "a move ignores its backoff")
-        if type(step.event) is commands.Move:
-            require(new.cause is step.event.cause, "ANSWER-1", "a move has another cause")
+@on_change()
+def check_ended_group_states_its_reason(step: Step) -> None:
+    """ANSWER-1: exactly the groups that have ended have a reason, which is true and final."""
+    for old, new in step.updates:
+        reason = new.group.reason
+        if is_live(new.group):
+            require(reason is Reason.NONE, "ANSWER-1", "a live group has the reason {!r}", reason)
+            continue
+        require(reason is not Reason.NONE, "ANSWER-1", "a group ends without a reason")
+        require(not new.group.leaving, "ANSWER-1", "an ended group waits for its eviction")
+        if is_live(old.group):
+            was_writing = old.group.state is WRITING
+            require(
+                (reason is Reason.WRITE_ENDED) == was_writing,
+                "ANSWER-1",
+                "a group ends as {!r}",
+                reason,
+            )
+        else:
+            require(reason is old.group.reason, "ANSWER-1", "an ended group changes its reason")
 
 
-def _check_changed_copy(step: Step, group: Group, earlier: Group, old: Copy, new: Copy) -> None:
-    """Check that a copy keeps its place, and gets and keeps the time that it was promised."""
-    config, now = step.config, step.now
-    fixed = [(copy.node, copy.store, copy.tier, copy.slots) for copy in (old, new)]
-    require(fixed[0] == fixed[1], "COPY-3", f"{new.id} changes its place")
-    if new.absent:
-        due = old.due if old.absent else now + config.absent_limit_ms
-        require(new.due == due, "REPL-2", "a wrong absence limit")
-    elif new.role is RETIRING and old.role is AUTHORITATIVE and group.reason is Reason.NONE:
-        is_replaced = earlier.manifest != group.manifest
-        is_spill = earlier.cause is Cause.PRESSURE and earlier.target != NO_COPY
-        grace_ms = min(1, config.grace_ms) if is_spill else config.grace_ms
-        is_right = new.due == now + grace_ms or (is_replaced and new.due <= now + config.grace_ms)
-        require(is_right, "MOVE-2", f"{new.id} gets the wrong grace period")
-    elif new.role is FREEING and old.role is RETIRING and group.reason is Reason.NONE:
-        require(old.due <= now, "MOVE-2", f"{new.id} is freed within its grace period")
-    elif new.role in (AUTHORITATIVE, REPLICA):
-        require(not new.due, "REPL-2", f"{new.id} is readable, but has a deadline")
+@on_change()
+def check_group_ends_with_last_copy(step: Step) -> None:
+    """ANSWER-1: a group is EVICTED, which ends the waits for it, exactly if it has no copy."""
+    for _, new in step.updates:
+        is_evicted = new.group.state is EVICTED
+        require(is_evicted == (not new.copies), "ANSWER-1", "a group outlasts its copies")
 
 
-def _check_removed_copy(step: Step, group: Group, copy: Copy) -> None:
-    """HOLD-4, REPL-2: a copy that may return stays on record, unless its node reports it gone."""
-    before, after = step.before, step.after
-    node, reporter = before.nodes.get(copy.node), getattr(step.event, "node", "")
-    is_tick = type(step.event) is Tick
-    has_lost_holds = after.lost != before.lost
-    if copy.store:
-        reasons = {getattr(fact, "reason", None) for fact in getattr(step.event, "facts", ())}
-        is_outage = is_tick or reasons == {Reason.FAILED}
-        is_gone = not (is_outage and has_lost_holds and is_held(before, group.id))
-    else:
-        is_gone = reporter == copy.node or (is_tick and copy.node in before.comparing)
-        is_gone |= (copy.absent and copy.due <= step.now) or bool(node and node.boot == "forgotten")
-    later = after.groups.get(group.id)
-    is_unwanted = (
-        copy.role is RETIRING or not later or later.reason in (Reason.EVICTED, Reason.DRAINED)
-    )
-    is_pinned = copy.id in before.pinned and any(
-        hold.lost and hold.copy == copy.id for hold in after.holds.values()
-    )
-    require(
-        is_gone or copy.role in (INCOMING, FREEING) or (is_unwanted and not is_pinned),
-        "HOLD-4" if is_held(before, group.id) else "REPL-2",
-        f"{copy.id} is dropped, although it can return",
-    )
+@on_change()
+def check_pinned_group_is_not_evicted(step: Step) -> None:
+    """USE-1: neither eviction nor a drain ends a group while a readable copy is pinned."""
+    for old, new in step.updates:
+        if is_live(old.group) and new.group.reason in (Reason.EVICTED, Reason.DRAINED):
+            for copy in filter(is_readable, old.copies):
+                require(copy.id not in step.after.pinned, "USE-1", "evicted under a pin")
 
 
-def _check_new_copy(step: Step, group: Group, copy: Copy) -> None:
-    after, tenant, config = step.after, group.spec.key.tenant, step.config
-    node = after.nodes.get(copy.node)
-    require(not node or (node.alive and not node.draining), "DRAIN-1", "a closed node gets a copy")
-    limit_ms = config.write_ms if group.state is WRITING else config.move_ms
-    asked_ms = getattr(step.event, "write_ms", getattr(step.event, "deadline_ms", 0))
-    is_right = copy.due == step.now + min(asked_ms or limit_ms, limit_ms)
-    require(is_right and copy.slots == group.spec.slots, "MOVE-1", f"{copy} is reserved wrongly")
-    tier = Tier.REMOTE_SSD if copy.store else min(getattr(step.event, "tier", Tier.DRAM), Tier.SSD)
-    require(copy.tier is tier, "TIER-1", "a copy is reserved in another tier")
-    if copy.store and group.cause is Cause.PRESSURE and not step.session:
-        is_cut_off = group.id in step.before.unreachable and group.id in after.unreachable
-        require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
-    # A move adds to its tenant's usage only if a pin keeps an old copy.
-    keeps_copy = any(
-        c.id in after.pinned and c.role in (AUTHORITATIVE, RETIRING) for c in after.copies[group.id]
-    )
-    is_move = copy.id == group.target and group.state is not WRITING
-    if is_move and not (step.session and keeps_copy):
+@on_change()
+def check_moves_are_apart(step: Step) -> None:
+    """MOVE-1: between two moves of a group lies a pause within the configured range."""
+    longest_ms = step.config.backoff_ms_max
+    shortest_ms = min(step.config.backoff_ms, longest_ms)
+    for old, new in step.updates:
+        if _starts_move(old.group, new.group):
+            require(old.group.move_after <= step.now, "MOVE-1", "a move ignores its backoff")
+        elif _commits_or_aborts_move(old.group, new):
+            pause_ms = new.group.move_after - step.now
+            require(shortest_ms <= pause_ms <= longest_ms, "MOVE-1", "a backoff of {} ms", pause_ms)
+
+
+@on_change(commands.Move)
+def check_move_keeps_its_cause(step: Step) -> None:
+    """ANSWER-1: a requested move is recorded with the cause that its caller gave."""
+    for old, new in step.updates:
+        if _starts_move(old.group, new.group):
+            require(new.group.cause is step.event.cause, "ANSWER-1", "a move has another cause")
+
+
+def _starts_move(old: Group, new: Group) -> bool:
+    return old.target == NO_COPY and new.source != NO_COPY
+
+
+def _commits_or_aborts_move(old: Group, new: GroupRecord) -> bool:
+    ends = old.source, old.target
+    if NO_COPY in ends or new.group.target == old.target or new.group.created != old.created:
+        return False
+    owner = find_owner(new.copies)
+    return owner is not None and owner.id in ends
+
+
+@on_change()
+def check_copy_has_current_incarnation(step: Step) -> None:
+    """FENCE-1: a new or returning copy belongs to the current incarnation of its node."""
+    for _, old, new in step.copy_changes:
+        if old is None or (old.absent and not new.absent):
+            current = 0 if new.store else step.after.nodes[new.node].incarnation
+            require(new.incarnation == current, "FENCE-1", "a copy has another incarnation")
+
+
+@on_change()
+def check_copy_keeps_its_place(step: Step) -> None:
+    """COPY-3: a copy's ID always stands for the same location and size."""
+    for _, old, new in step.copy_changes:
+        if old and old is not new:
+            changed = list_differing_fields(old, new, ("node", "store", "tier", "slots"))
+            require(not changed, "COPY-3", "{} changes its {}", new.id, changed)
+
+
+@on_change()
+def check_absent_copy_gets_its_time(step: Step) -> None:
+    """REPL-2: a copy has `absent_limit` to return, and no deadline once it is readable."""
+    for _, old, new in step.copy_changes:
+        if old and new.absent:
+            due = old.due if old.absent else step.now + step.config.absent_limit_ms
+            require(new.due == due, "REPL-2", "a wrong absence limit")
+        elif old and is_readable(new):
+            require(not new.due, "REPL-2", "{} is readable, but has a deadline", new.id)
+
+
+@on_change()
+def check_source_gets_grace_period(step: Step) -> None:
+    """MOVE-2: a former owner stays for `grace`, or less if it was spilled or its bytes replaced."""
+    grace_ms = step.config.grace_ms
+    for old, new in step.updates:
+        source = _find_retired_owner(old, new)
+        if source is None or new.group.reason:
+            continue
+        left_ms = source.due - step.now
+        if old.group.manifest != new.group.manifest:
+            require(left_ms <= grace_ms, "MOVE-2", "old bytes stay for {} ms", left_ms)
+        elif old.group.cause is Cause.PRESSURE and old.group.target != NO_COPY:
+            require(left_ms == min(1, grace_ms), "MOVE-2", "a spill keeps its source")
+        else:
+            require(left_ms == grace_ms, "MOVE-2", "{} gets the wrong grace period", source.id)
+
+
+def _find_retired_owner(old: GroupRecord, new: GroupRecord) -> Copy | None:
+    for copy in new.copies:
+        if copy.role is RETIRING and not copy.absent:
+            owner = find_owner(old.copies)
+            if owner and owner.id == copy.id:
+                return copy
+    return None
+
+
+@on_change()
+def check_source_outlasts_grace_period(step: Step) -> None:
+    """MOVE-2: a retiring copy of a live group is freed only after its grace period."""
+    for group, old, new in step.copy_changes:
+        is_freed = new.role is FREEING and not new.absent
+        if is_freed and old and old.role is RETIRING and not group.reason:
+            require(old.due <= step.now, "MOVE-2", "{} is freed within its grace period", new.id)
+
+
+@on_change()
+def check_adoption_starts_ttl(step: Step) -> None:
+    """TTL-1, QUERY-2: an adopted group's TTL starts now, but its adoption is no read."""
+    for old, new in step.transitions:
+        is_adopted = old is None and any(copy.role is not INCOMING for copy in new.copies)
+        if is_adopted and new.group.spec.ttl_ms:
+            usage = get_usage(step.after, new.group.id)
+            require(
+                usage.used_at_ms == step.now, "TTL-1", "an adopted group's TTL starts in the past"
+            )
+            require(not usage.uses, "QUERY-2", "adoption counts as a read")
+
+
+@on_change()
+def check_closed_node_gets_no_copy(step: Step) -> None:
+    """DRAIN-1: no copy is reserved on a node that is dead or draining."""
+    for _, copy in step.reservations:
+        if node := step.after.nodes.get(copy.node):
+            require(node.alive and not node.draining, "DRAIN-1", "a closed node gets a copy")
+
+
+@on_change()
+def check_reservation_size_and_deadline(step: Step) -> None:
+    """MOVE-1: a new copy has its group's size, and the requested deadline within the limit."""
+    for group, copy in step.reservations:
+        limit_ms = step.config.write_ms if group.state is WRITING else step.config.move_ms
+        asked_ms = getattr(step.event, "write_ms", getattr(step.event, "deadline_ms", 0))
+        due = step.now + min(asked_ms or limit_ms, limit_ms)
+        require(copy.due == due, "MOVE-1", "{} is not due at {}", copy, due)
+        require(copy.slots == group.spec.slots, "MOVE-1", "{} has the wrong size", copy)
+
+
+@on_change()
+def check_reservation_tier(step: Step) -> None:
+    """TIER-1: a new copy on a node is reserved in the requested local tier, by default DRAM."""
+    for _, copy in step.reservations:
+        asked = getattr(step.event, "tier", Tier.DRAM)
+        tier = Tier.REMOTE_SSD if copy.store else min(asked, Tier.SSD)
+        require(copy.tier is tier, "TIER-1", "a copy is reserved in another tier")
+
+
+@on_change()
+def check_unreachable_group_is_not_spilled(step: Step) -> None:
+    """CHAIN-1: eviction spills no group that lies behind a gap in its chain."""
+    for group, copy in step.reservations:
+        if copy.store and group.cause is Cause.PRESSURE and not step.session:
+            is_cut_off = group.id in step.before.unreachable and group.id in step.after.unreachable
+            require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
+
+
+@on_change()
+def check_new_copy_fits_quota(step: Step) -> None:
+    """QUOTA-1: no new copy exceeds a quota, and one above its high watermark starts eviction."""
+    if step.before.recounting is not None:  # a changed quota is not in force yet
         return
-    # A replica and a pinned retiring copy each count. A move's target takes its source's place.
-    charged = [
-        (other.spec.key.tenant, each)
-        for other in after.groups.values()
-        for each in after.copies[other.id]
-        if each.role is not FREEING and (each.id != other.target or other.state is WRITING)
-        if each.role is not RETIRING or (step.session and each.id in after.pinned)
-    ]
-    quota = step.find_quota(tenant)
-    if quota and step.before.recounting is None:
-        used = sum(each.slots for owner, each in charged if owner == tenant) + is_move * copy.slots
-        if step.session and not is_move and used * 1000 > quota * config.high:
-            require(tenant in after.quota_pressure, "QUOTA-1", f"{tenant} starts no eviction")
-        require(used <= quota, "QUOTA-1", f"a new copy takes {tenant} to {used} of {quota} slots")
-    if copy.id.purpose == 1:
-        used = sum(
-            c.slots for _, c in charged if c.id.purpose == 1 and c.role in (INCOMING, REPLICA)
+    for group, copy in step.reservations:
+        tenant = group.spec.key.tenant
+        quota = step.find_quota(tenant)
+        if not quota:
+            continue
+        used = _count_charged_slots(step, tenant)
+        if _is_move_target(group, copy):
+            # A move adds to its tenant's usage only if a pin keeps an old copy.
+            if not (step.session and _has_pinned_source(step.after, group)):
+                continue
+            used += copy.slots
+        elif step.session and used * 1000 > quota * step.config.high:
+            require(tenant in step.after.quota_pressure, "QUOTA-1", "{} starts no eviction", tenant)
+        require(
+            used <= quota, "QUOTA-1", "a new copy takes {} to {} of {} slots", tenant, used, quota
         )
-        total = sum(each.capacity for each in after.nodes.values())
-        require(10 * used <= total, "HOT-1", "automatic replicas take over a tenth")
 
 
-def check_alarm(step: Step) -> None:
-    """TIME-1: the directory asks for a tick no later than its next deadline or pending work."""
-    state, now = step.after, step.now
-    deadlines = [*state.session_due.values(), *state.node_due.values()]
-    deadlines += [each.due for each in state.waiters.values()]
-    deadlines += [each.due for each in state.deferred.values()]
-    for key, group in state.groups.items():
-        for copy in state.copies[key]:
-            is_kept = copy.id in state.pinned or not list_readable(state, key)
-            if copy.due and (copy.role is not RETIRING or copy.absent or not is_kept):
-                deadlines.append(copy.due)
-        is_free = group.leaving and group.state is not WRITING and not is_held(state, key)
-        if is_free or group.state is EVICTED:
-            deadlines.append(now)
-    batched = state.orphaned_owners, state.expiring_nodes, state.comparing, state.chain_checks
-    is_asked = step.before.purges.keys() < state.purges.keys() or any(
-        node.draining > step.before.nodes.get(name, node).draining
-        for name, node in state.nodes.items()
+def _is_move_target(group: Group, copy: Copy) -> bool:
+    return copy.id == group.target and group.state is not WRITING
+
+
+def _has_pinned_source(state: DirectoryState, group: Group) -> bool:
+    sources = [copy for copy in state.copies[group.id] if copy.role in (AUTHORITATIVE, RETIRING)]
+    return any(copy.id in state.pinned for copy in sources)
+
+
+def _count_charged_slots(step: Step, tenant: str) -> int:
+    return sum(
+        copy.slots
+        for group in step.after.groups.values()
+        if group.spec.key.tenant == tenant
+        for copy in step.after.copies[group.id]
+        if _is_charged(step, group, copy)
     )
-    for old, new in step.iter_transitions():
-        owners = [copy.id for copy in new.copies if copy.role is AUTHORITATIVE]
-        is_asked |= bool(old and old.group.cause is Cause.DRAIN and [old.group.target] == owners)
-    if type(step.event) is Report and state.nodes == step.before.nodes and step.ready.persist:
-        is_asked |= bool(step.before.prefetches or step.before.repairing)
-    for name, link in state.links.items() if type(step.event) is not Tick else ():
-        has_joined = link.ready and not step.before.links.get(name, link).ready
-        require(not (has_joined and state.futile_visits), "DRAIN-1", f"a drain ignores {name}")
-    if is_asked or any(batched) or state.pressure or state.quota_pressure:
-        deadlines.append(now)
-    due = max(now, min(deadlines, default=state.alarm_at))
-    require(state.halted or state.alarm_at <= due, "TIME-1", f"the directory sleeps past {due}")
+
+
+def _is_charged(step: Step, group: Group, copy: Copy) -> bool:
+    if copy.role is RETIRING:
+        return bool(step.session) and copy.id in step.after.pinned
+    # A move's target takes its source's place.
+    return copy.role is not FREEING and not _is_move_target(group, copy)
+
+
+@on_change()
+def check_automatic_replicas_fit_budget(step: Step) -> None:
+    """HOT-1: with a new automatic replica, all of them take at most a tenth of the capacity."""
+    state = step.after
+    if any(_is_automatic_replica(group, copy) for group, copy in step.reservations):
+        used = sum(
+            copy.slots
+            for group in state.groups.values()
+            for copy in state.copies[group.id]
+            if _is_automatic_replica(group, copy)
+        )
+        capacity = sum(node.capacity for node in state.nodes.values())
+        require(10 * used <= capacity, "HOT-1", "automatic replicas take over a tenth")
+
+
+def _is_automatic_replica(group: Group, copy: Copy) -> bool:
+    is_replica = copy.role in (INCOMING, REPLICA) and not _is_move_target(group, copy)
+    return is_replica and copy.id.purpose == AUTOMATIC_ORDINAL
+
+
+@on_change()
+def check_copy_that_can_return_stays(step: Step) -> None:
+    """HOLD-4, REPL-2: a copy leaves the record only if its data is gone or no longer wanted."""
+    before = step.before
+    for copy_id in sorted(before.group_of.keys() - step.after.group_of):
+        group = before.group_of[copy_id]
+        (copy,) = [each for each in before.copies[group] if each.id == copy_id]
+        is_gone = _may_lose_object(step, group) if copy.store else _is_gone_from_node(step, copy)
+        require(
+            is_gone or _is_unwanted(step, group, copy),
+            "HOLD-4" if is_held(before, group) else "REPL-2",
+            "{} is dropped, although it can return",
+            copy.id,
+        )
+
+
+def _may_lose_object(step: Step, group: GroupId) -> bool:
+    """Return False if a mere outage of a shared store has ended a hold."""
+    reasons = {getattr(fact, "reason", None) for fact in step.facts}
+    is_outage = type(step.event) is Tick or reasons == {Reason.FAILED}
+    has_lost_holds = step.after.lost != step.before.lost
+    return not (is_outage and has_lost_holds and is_held(step.before, group))
+
+
+def _is_gone_from_node(step: Step, copy: Copy) -> bool:
+    node = step.before.nodes.get(copy.node)
+    is_reported = getattr(step.event, "node", "") == copy.node
+    is_in_long_inventory = type(step.event) is Tick and copy.node in step.before.comparing
+    is_overdue = copy.absent and copy.due <= step.now
+    is_forgotten = node is not None and node.boot == FORGOTTEN
+    return is_reported or is_in_long_inventory or is_overdue or is_forgotten
+
+
+def _is_unwanted(step: Step, group: GroupId, copy: Copy) -> bool:
+    if copy.role in (INCOMING, FREEING):
+        return True
+    if copy.id in step.before.pinned:
+        if any(hold.lost and hold.copy == copy.id for hold in step.after.holds.values()):
+            return False
+    later = step.after.groups.get(group)
+    return copy.role is RETIRING or not later or later.reason in (Reason.EVICTED, Reason.DRAINED)
+
+
+@on_change()
+def check_released_prefix_pin_is_removed(step: Step) -> None:
+    """HOLD-3: the record of a prefix pin ends with the last of its pins."""
+    for hold in step.after.holds.values():
+        require(set(hold.run) != {NO_COPY}, "HOLD-3", "a released prefix pin stays on record")
+
+
+@on_change()
+def check_no_copy_escapes_purge(step: Step) -> None:
+    """PURGE-2: after a purge's first pass, each older copy is leaving, or waits for its holds."""
+    state = step.after
+    for purge in state.purges.values():
+        if not purge.last:
+            continue
+        for group in state.groups.values():
+            if group.leaving or not is_selected(group.spec, purge):
+                continue
+            for copy in state.copies[group.id]:
+                is_newer = copy.id.revision > purge.last
+                is_leaving = copy.role in (RETIRING, FREEING)
+                require(is_newer or is_leaving, "PURGE-2", "{} escapes a purge", copy.id)

@@ -1,11 +1,11 @@
-"""The entry point for directory steps, which splits a step at each command that it applies."""
+"""The entry points for the directory, which take a step to its rules and the reference model."""
 
 from __future__ import annotations
 
 from collections.abc import Container
 from typing import Any
 
-from pinfold.core import commands, orders
+from pinfold.core import commands, orders, reports
 from pinfold.core.answers import Answered, Explained, Refused, StatusReport
 from pinfold.core.directory import Directory, machine
 from pinfold.core.directory.context import StepContext
@@ -14,37 +14,29 @@ from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, HoldId, NodeName, Peer, SessionId
-from pinfold.core.reports import Inventory
-from pinfold.verify.promises import (
-    admission,
-    changes,
-    effort,
-    eviction,
-    membership,
-    responses,
-    runs,
+from pinfold.core.ids import CopyId, Peer, SessionId
+from pinfold.verify.promises.batches import split_at_commands
+from pinfold.verify.promises.membership import is_acceptable
+from pinfold.verify.promises.queries import check_view
+from pinfold.verify.promises.records import SpaceRequest
+from pinfold.verify.promises.runs import widen_step
+from pinfold.verify.promises.step import (
+    Step,
+    on_change,
+    on_node_message,
+    on_part,
+    on_protocol,
+    on_query,
+    on_refusal,
+    on_response,
+    on_step,
+    on_waiting_put,
 )
-from pinfold.verify.promises import queries as descriptions
-from pinfold.verify.promises.node_orders import check_freed_ids
-from pinfold.verify.promises.step import Step, check_types, require
+from pinfold.verify.promises.waits import find_own_answer
+from pinfold.verify.promises.wire import check_message_types
 from pinfold.verify.reference import Reference, View, check_admission, check_call, check_explanation
 
-RECORDS = ("groups", "copies", "holds", "nodes", "purges", "tenants")
-SOFT_STATE = (
-    "waiters",
-    "access",
-    "pressure",
-    "quota_pressure",
-    "paced",
-    "tickets",
-    "sought",
-    "prepaid",
-    "readers",
-)
 OPERATOR = Peer("")
-STEP = Directory.step
-"""Bound early, so that code that wraps a directory's steps does not see the replays."""
 
 
 def observe(config: DirectoryConfig, state: DirectoryState, groups: Any = None) -> View:
@@ -80,146 +72,92 @@ def check_directory_step(
     """
     if before.halted:
         return
-    check_types(ready)
-    tenant, inner = (event.tenant, event.event) if type(event) is ForTenant else ("", event)
-    step = Step(config, before, after, inner, tenant, ready)
-    step.knows_runs = getattr(inner, "knows_runs", True)
-    step.host = getattr(inner, "host", "")
-    addresses = getattr(inner, "cut_off", ())
-    step.cut_off = tuple([name for name, node in before.nodes.items() if node.address in addresses])
+    check_message_types(ready)
+    step = _make_step(config, before, after, event, ready)
     answered = [reply.message for reply in ready.reply if type(reply.message) is Answered]
-    if model and type(inner) is commands.Command:
-        check_admission(model, inner, answered[0] if answered else None, step.now)
-    for part in _split_at_commands(step, event, answered):
+    if model and type(step.event) is commands.Command:
+        check_admission(model, step.event, next(iter(answered), None), step.now)
+    for part in split_at_commands(step, event, answered):
         if model:
             _compare_with_model(part, model, is_overdue)
-        _check_part(part)
-        check_freed_ids(part)
-        if protocol and not part.after.halted:
-            membership.check_node_messages(part)
+        _check_part(part, protocol)
     if model:
         model.end_commands(answered)
-        for order in [each.body for each in step.list_sent(orders.Order)]:
-            if isinstance(order, orders.Free | orders.FreeObject) and order.copy not in damaged:
+        for order in step.list_orders(orders.Free, orders.FreeObject):
+            if order.copy not in damaged:
                 model.check_deletion(order.copy, type(order) is orders.FreeObject)
-    responses.check_replies(step)
-    changes.check_alarm(step)
-    effort.check_effort(step)
-    is_new = answered and answered[0] not in before.answers.values()
-    admission.check_waiting_puts(step, answered[0].answer if is_new else None)
-    if isinstance(inner, commands.Query):
-        require(not ready.persist and _are_equal(before, after), "QUERY-1", "a query wrote")
-    if type(inner) is commands.Explain:
-        require(_are_equal(before, after, SOFT_STATE), "QUERY-1", "a dry run had effects")
-    if type(inner) is Tick:
-        eviction.check_tick(step)
+    _check_whole_step(step, answered)
 
 
 def check_dry_run(directory: Directory, model: Reference, query: commands.Explain) -> None:
     """Check the verdict and the explanation that a directory would give now."""
-    state, config = directory.state, directory.config
-    ctx = StepContext(state, config, state.meta.clock_ms, revision=state.meta.revision)
+    state = directory.state
+    ctx = StepContext(state, directory.config, state.meta.clock_ms, revision=state.meta.revision)
     answer = dry_run.handle_explain(ctx, query, machine.apply_command)
     assert isinstance(answer, Explained)
     check_explanation(model, "", query, answer)
-    descriptions.check_query(Step(config, state, state, query, "", Ready()), answer)
+    step = Step(directory.config, state, state, query, "", Ready(), answer=answer)
+    on_query.check(step)
     if answer.refusal:
-        step = runs.widen_step(Step(config, state, state, query.body, "", Ready()), None)
-        responses.check_advice(step, answer.refusal)
+        refused = Refused(answer.refusal, state.meta.revision)
+        on_refusal.check(widen_step(evolve(step, event=query.body, answer=refused)))
 
 
-def _are_equal(left: object, right: object, tables: tuple[str, ...] = RECORDS) -> bool:
-    return all(getattr(left, name) == getattr(right, name) for name in tables)
+def _make_step(
+    config: DirectoryConfig, before: DirectoryState, after: DirectoryState, event: Any, ready: Ready
+) -> Step:
+    tenant = ""
+    if type(event) is ForTenant:
+        tenant = event.tenant
+        event = event.event
+    step = Step(config, before, after, event, tenant, ready)
+    step.knows_runs = getattr(event, "knows_runs", True)
+    step.host = getattr(event, "host", "")
+    addresses = getattr(event, "cut_off", ())
+    step.cut_off = tuple([name for name, node in before.nodes.items() if node.address in addresses])
+    return step
 
 
-def _split_at_commands(step: Step, event: Any, answered: list[Answered]) -> list[Step]:
-    """Return the parts of a step: each command that it applies, and the work around them."""
-    progress, inner = step.before.progress, step.event
-    applied = [
-        each
-        for each in answered
-        if progress.get(each.session, (0,))[0] < each.sequence
-        and step.after.progress.get(each.session, (0,))[0] >= each.sequence
-    ]
-    body = getattr(inner, "body", None) if type(inner) is commands.Command else None
-    if not applied:
-        return [step]
-    if body and type(body) is not commands.Batch and not getattr(body, "wait", False):
-        return [evolve(step, event=body, session=inner.session, answer=applied[0].answer)]
-    parts = _replay(step, event)
-    asked = [inner] if body else [c for d in step.before.deferred.values() for c in d.commands]
-    expected = []
-    for each in applied:
-        (items,) = [
-            c.body for c in asked if (c.session, c.sequence) == (each.session, each.sequence)
-        ]
-        if type(items) is not commands.Batch:
-            expected.append((each.session, _without_node(items), each.answer))
-        elif len(items.items) <= step.config.batch_items:
-            pairs = zip(items.items, getattr(each.answer, "items", ()), strict=False)
-            expected += [(each.session, _without_node(item), answer) for item, answer in pairs]
-            _check_batch_ids(items, each)
-        else:
-            is_refused = type(each.answer) is Refused and each.answer.refusal.reason == "TooLarge"
-            require(is_refused, "BATCH-1", "an oversized batch is not refused")
-    alone = [(p.session, _without_node(p.event), p.answer) for p in parts if p.session]
-    require(alone == expected, "BATCH-1", "a batch differs from its single commands")
-    return parts
+def _check_part(part: Step, protocol: bool) -> None:
+    on_part.check(part)
+    if part.session:
+        _check_response(part)
+    if part.ready.persist or part.before.meta.revision != part.after.meta.revision:
+        on_change.check(part)
+    if protocol and not part.after.halted:
+        on_protocol.check(part)
+        if is_acceptable(part):
+            on_node_message.check(part)
 
 
-def _check_batch_ids(batch: commands.Batch, response: Answered) -> None:
-    """BATCH-1: each item gets one response, and hold ordinals count up across the batch."""
-    told, ordinal = getattr(response.answer, "items", ()), 0
-    require(len(told) == len(batch.items), "BATCH-1", f"a batch gets {response.answer}")
-    for item, answer in zip(batch.items, told, strict=False):
-        hold = None if hasattr(item, "hold") else getattr(answer, "hold", None)
-        is_right = hold in (None, (response.session, response.sequence, ordinal))
-        require(is_right, "BATCH-1", f"item {ordinal} of a batch gets the hold {hold}")
-        ordinal += len(item.groups) if isinstance(item, commands.PinPrefix) else 1
+def _check_whole_step(step: Step, answered: list[Answered]) -> None:
+    if (answer := find_own_answer(step)) is not None:
+        query = evolve(step, answer=answer)
+        _check_response(query)
+        on_query.check(query)
+    on_step.check(step)
+    if type(step.event) is not commands.Command:
+        return
+    body = step.event.body
+    if type(body) is commands.Create and body.wait:
+        is_new = answered and answered[0] not in step.before.answers.values()
+        answer = answered[0].answer if is_new else None
+        on_waiting_put.check(evolve(step, event=body, session=step.event.session, answer=answer))
 
 
-def _without_node(body: Any) -> Any:
-    """Return a command without the node that the directory chooses for a put that may wait."""
-    return evolve(body, node=NodeName("")) if type(body) is commands.Create and body.wait else body
-
-
-def _replay(step: Step, event: Any) -> list[Step]:
-    """Run a step again on a copy, and cut it before and after each command."""
-    parts: list[Step] = []
-    last = evolve(step, after=step.before, ready=Ready())
-    marks = [0, 0]
-
-    def cut(ctx: StepContext, event: Any, session: Any = None, answer: Any = None) -> None:
-        nonlocal last
-        state = ctx.state.copy()
-        state.meta = evolve(step.after.meta, revision=ctx.revision)
-        ready = Ready(tuple(ctx.persist[marks[0] :]), tuple(ctx.send[marks[1] :]))
-        marks[:] = len(ctx.persist), len(ctx.send)
-        last = Step(step.config, last.after, state, event, ctx.tenant, ready, session, answer)
-        last.knows_runs, last.cut_off, last.host = ctx.knows_runs, ctx.cut_off, ctx.host
-        parts.append(last)
-
-    def apply_and_cut(ctx: StepContext, session: SessionId, hold: HoldId, body: Any) -> Any:
-        cut(ctx, None if parts else step.event)
-        answer = apply(ctx, session, hold, body)
-        cut(ctx, body, session, answer)
-        return answer
-
-    apply, machine.apply_command = machine.apply_command, apply_and_cut
-    try:
-        STEP(Directory(step.config, step.before.copy()), event, step.after.last_now or 0)
-    finally:
-        machine.apply_command = apply
-    rest = Ready(step.ready.persist[marks[0] :], step.ready.send[marks[1] :])
-    event = None if parts else step.event
-    return [*parts, Step(step.config, last.after, step.after, event, "", rest)]
+def _check_response(step: Step) -> None:
+    wide = widen_step(step)
+    on_response.check(wide)
+    if wide.refusal:
+        on_refusal.check(wide)
 
 
 def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
-    event, is_same = step.event, not step.ready.persist and step.before.hints == step.after.hints
+    event = step.event
+    is_same = not step.ready.persist and step.before.hints == step.after.hints
     view = observe(step.config, step.after, model.view.groups if is_same else None)
     if not is_same and not step.after.halted:
-        descriptions.check_view(step, view)
+        check_view(step, view)
     if step.session:
         check_call(
             model,
@@ -232,34 +170,24 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
             step.cut_off,
         )
     elif isinstance(event, commands.Query | commands.SessionCall):
-        own = [each.message for each in step.ready.reply if each.target == event.client]
-        answer = next((each.answer for each in own if each.token == event.token), None)
+        answer = find_own_answer(step)
         check_call(model, step.tenant, SessionId(0), event, answer, view, cut_off=step.cut_off)
     else:
-        if step.list_sent(orders.Registered):
-            model.start_node(event, view.now)
-        elif type(event) is Inventory and (link := step.after.links.get(event.node)):
-            if link.run_slots == event.run_slots and event.node in model.hosts:  # it was accepted
-                model.note_release(event.node, has_runs=event.run_slots > 0)
-        elif getattr(event, "evict", (0, 0))[0] and event.node in model.hosts:
-            model.note_flush(event.node)
+        _tell_model_about_node(step, model)
         model.compare(view, is_overdue=is_overdue)
         if type(event) is Tick:
             model.tick()
 
 
-def _check_part(step: Step) -> None:
-    if step.session:
-        # Two refusals have an effect: one acknowledges a loss, the other drops automatic replicas.
-        effective = "NoSpace" if getattr(step.event, "copies", 0) else "HoldLost"
-        if type(step.answer) is Refused and step.answer.refusal.reason != effective:
-            require(_are_equal(step.before, step.after), "REFUSE-1", "a refusal changed a record")
-        responses.check_response(step, step.answer)
-        runs.check_length(step)
-        admission.check_placement(runs.widen_step(step, step.answer))
-    elif hasattr(step.event, "incarnation") and not membership.is_current(step):
-        require(_are_equal(step.before, step.after), "FENCE-1", "a stale report counts")
-    if step.ready.persist or step.before.meta.revision != step.after.meta.revision:
-        changes.check_records(step)
-        eviction.check_order(step)
-        admission.check_eviction_inputs(step)
+def _tell_model_about_node(step: Step, model: Reference) -> None:
+    """Pass on what an operator knows: that a node has started, its release, and that it stops."""
+    event = step.event
+    if step.list_sent(orders.Registered):
+        model.start_node(event, step.now)
+    elif type(event) is reports.Inventory and event.node in model.hosts:
+        link = step.after.links.get(event.node)
+        if link and link.run_slots == event.run_slots:  # it was accepted
+            model.note_release(event.node, has_runs=event.run_slots > 0)
+    elif type(event) is reports.Heartbeat and event.node in model.hosts:
+        if SpaceRequest(*event.evict).id:
+            model.note_flush(event.node)

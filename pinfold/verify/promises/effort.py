@@ -1,79 +1,227 @@
-"""LIMIT-1, TIME-1: a directory step does a bounded amount of work, and asks for no idle tick."""
+"""The rules about the directory's background work: when it runs, and how much per step."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 
 from pinfold.core import commands, reports
+from pinfold.core.directory.state import Copy, DirectoryState
 from pinfold.core.events import Tick
-from pinfold.core.ids import FREEING, INCOMING, RETIRING
-from pinfold.verify.promises.eviction import find_capacity, find_high_watermarks
-from pinfold.verify.promises.step import Step, require
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    EVICTED,
+    INCOMING,
+    MIGRATING_IN,
+    MIGRATING_OUT,
+    REPLICA,
+    RETIRING,
+    WRITING,
+    Cause,
+    GroupId,
+    NodeName,
+)
+from pinfold.verify.promises.records import (
+    find_owner,
+    get_group_of,
+    is_held,
+    list_copies_at,
+    list_readable,
+)
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import SPILL_HIGH, Step, on_step
 
 
-def check_effort(step: Step) -> None:
-    if step.ready.persist and not step.after.halted:
-        _check_batches(step)
-        if type(step.event) is not Tick:
-            _check_tick_request(step)
+@on_step()
+def check_alarm_meets_deadlines(step: Step) -> None:
+    """TIME-1: the directory asks for a tick by its next deadline."""
+    state = step.after
+    if _sleeps(step):
+        due = min(_iter_deadlines(state), default=state.alarm_at)
+        require(state.alarm_at <= due, "TIME-1", "the directory sleeps past {}", due)
 
 
-def _check_batches(step: Step) -> None:
-    """Check that the cleanup after a session or a node takes one batch per step."""
-    before, after, limit = step.before, step.after, step.config.housekeeping_items
-    if type(step.event) is commands.CloseSession or (
-        type(step.event) is Tick and before.orphaned_owners
-    ):
-        owners = {session.owner for session in after.sessions.values()}
-        ended = Counter(h.owner for key, h in before.holds.items() if key not in after.holds)
-        is_stuck = any(
-            not ended[owner]
-            for owner in after.orphaned_owners.keys()
-            - (() if type(step.event) is Tick else before.orphaned_owners)
-        )
-        require(not is_stuck, "HOLD-2", "the holds of an ended session are not released")
-        for owner in ended.keys() - owners - after.lost.keys():  # a loss replaces a prefix pin
-            is_first = type(step.event) is Tick and owner not in before.orphaned_owners
-            require(is_first or ended[owner] <= limit, "LIMIT-1", "a step releases too many holds")
-    if before.nodes != after.nodes or before.expiring_nodes:
-        absent = Counter(c.node for each in after.copies.values() for c in each if c.absent)
-        absent.subtract(c.node for each in before.copies.values() for c in each if c.absent)
-        is_bounded = max(absent.values(), default=0) <= limit
-        require(is_bounded, "LIMIT-1", "a step marks too many copies absent")
+def _sleeps(step: Step) -> bool:
+    return step.after.alarm_at > step.now and not step.after.halted
 
 
-def _check_tick_request(step: Step) -> None:
-    """Check that a new copy starts eviction exactly if it takes its node above the watermark."""
-    before, after = step.before, step.after
-    is_asked, is_full = after.alarm_at <= step.now, False
-    if before.alarm_at <= step.now or before.deferred or after.deferred:
+def _iter_deadlines(state: DirectoryState) -> Iterator[int]:
+    yield from state.session_due.values()
+    yield from state.node_due.values()
+    for waiter in state.waiters.values():
+        yield waiter.due
+    for put in state.deferred.values():
+        yield put.due
+    for group, copies in state.copies.items():
+        for copy in copies:
+            if copy.due and not _is_kept_past_grace(state, group, copy):
+                yield copy.due
+
+
+def _is_kept_past_grace(state: DirectoryState, group: GroupId, copy: Copy) -> bool:
+    if copy.role is not RETIRING or copy.absent:
+        return False
+    return copy.id in state.pinned or not list_readable(state, group)
+
+
+@on_step()
+def check_unfinished_work_continues(step: Step) -> None:
+    """TIME-1: the directory does not sleep while a cleanup or an eviction can proceed."""
+    state = step.after
+    if not _sleeps(step):
         return
-    for key in after.group_of.keys() - before.group_of:
-        (new,) = [copy for copy in after.copies[after.group_of[key]] if copy.id == key]
-        limits = [
-            each * find_capacity(step, new.node) for each in find_high_watermarks(step, new.node)
-        ]
-        staying = sum(
-            copy.slots
-            for group in after.groups.values()
-            for copy in after.copies[group.id]
-            if copy.node == new.node and copy.role not in (RETIRING, FREEING)
-            if copy.role is INCOMING or not group.state.name.startswith("MIGRATING")
-        )
-        require(
-            is_asked or staying * 1000 <= max(limits), "CAP-2", f"{new.node} starts no eviction"
-        )
-        is_full |= new.store or after.used[new.node] * 1000 > min(limits)
-    body = getattr(step.event, "body", step.event)
-    if is_asked and isinstance(
-        body, commands.Create | commands.Pin | commands.Unpin | commands.Move | reports.Report
-    ):
-        work = (
-            *(is_full, after.pressure, after.quota_pressure, after.evicting_to_low, after.ending),
-            *(after.eviction_blocked, after.chain_checks, after.shared_prefixes, after.prefetches),
-            *(before.repairing, any(due <= step.now for due in after.timed)),
-            any(group.cause.name == "DRAIN" for group in before.groups.values()),
-            len(getattr(body, "facts", ())) > 1,
-            any(not new.copies for _, new in step.iter_transitions()),  # a put may reuse the record
-        )
-        require(any(work), "TIME-1", "the directory asks for a tick without work")
+    cleanups = state.orphaned_owners, state.expiring_nodes, state.comparing, state.chain_checks
+    require(not any(cleanups), "TIME-1", "the directory sleeps between two batches")
+    require(not (state.pressure or state.quota_pressure), "TIME-1", "a request for space waits")
+    for group in state.groups.values():
+        require(group.state is not EVICTED, "TIME-1", "the record of an evicted group stays")
+        if group.leaving and group.state is not WRITING:
+            require(is_held(state, group.id), "TIME-1", "a deferred eviction waits for nothing")
+
+
+@on_step()
+def check_purge_and_drain_start_at_once(step: Step) -> None:
+    """TIME-1: a new purge or drain asks for a tick, as does each finished move of a drain."""
+    before, after = step.before, step.after
+    if not _sleeps(step):
+        return
+    has_new_purge = before.purges.keys() < after.purges.keys()
+    require(not has_new_purge, "TIME-1", "a purge does not start")
+    for name, node in after.nodes.items():
+        if node.draining:
+            require(before.nodes.get(name, node).draining, "TIME-1", "a drain does not start")
+    for old, new in step.updates:
+        if old.group.cause is Cause.DRAIN and (owner := find_owner(new.copies)):
+            require(owner.id != old.group.target, "TIME-1", "a drain pauses after a move")
+
+
+@on_step(reports.Report)
+def check_report_resumes_transfers(step: Step) -> None:
+    """TIME-1: a report that changes a copy lets the queued loads and repairs continue."""
+    before = step.before
+    if _sleeps(step) and step.ready.persist and step.after.nodes == before.nodes:
+        require(not (before.prefetches or before.repairing), "TIME-1", "queued transfers wait")
+
+
+@on_step()
+def check_new_node_resumes_drain(step: Step) -> None:
+    """DRAIN-1: a drain that has found no target tries again when a node becomes ready."""
+    if step.after.futile_visits and type(step.event) is not Tick:
+        for name, link in step.after.links.items():
+            has_joined = link.ready and not step.before.links.get(name, link).ready
+            require(not has_joined, "DRAIN-1", "a drain ignores {}", name)
+
+
+@on_step(commands.CloseSession, Tick)
+def check_ended_session_loses_holds(step: Step) -> None:
+    """HOLD-2: closing a session, and each tick after it, releases some of its remaining holds."""
+    if not _is_releasing_holds(step):
+        return
+    released = _count_released_holds(step)
+    for owner in step.after.orphaned_owners:
+        if type(step.event) is Tick or owner not in step.before.orphaned_owners:
+            require(released[owner], "HOLD-2", "the holds of an ended session are not released")
+
+
+@on_step(commands.CloseSession, Tick)
+def check_holds_are_released_in_batches(step: Step) -> None:
+    """LIMIT-1: a step releases at most one batch of an ended session's holds."""
+    if not _is_releasing_holds(step):
+        return
+    live = {session.owner for session in step.after.sessions.values()}
+    for owner, count in _count_released_holds(step).items():
+        has_just_expired = type(step.event) is Tick and owner not in step.before.orphaned_owners
+        # A loss replaces the record of a prefix pin, which looks like a release.
+        if not (owner in live or owner in step.after.lost or has_just_expired):
+            require(
+                count <= step.config.housekeeping_items, "LIMIT-1", "{} holds end at once", count
+            )
+
+
+def _has_written(step: Step) -> bool:
+    return bool(step.ready.persist) and not step.after.halted
+
+
+def _is_releasing_holds(step: Step) -> bool:
+    is_closing = type(step.event) is commands.CloseSession
+    return _has_written(step) and (is_closing or bool(step.before.orphaned_owners))
+
+
+def _count_released_holds(step: Step) -> Counter[object]:
+    holds = step.before.holds
+    return Counter(hold.owner for hold in holds.values() if hold.id not in step.after.holds)
+
+
+@on_step()
+def check_copies_become_absent_in_batches(step: Step) -> None:
+    """LIMIT-1: a step marks at most one batch of a failed node's copies as absent."""
+    before, after = step.before, step.after
+    if _has_written(step) and (before.nodes != after.nodes or before.expiring_nodes):
+        for count in (_count_absent(after) - _count_absent(before)).values():
+            require(
+                count <= step.config.housekeeping_items, "LIMIT-1", "{} copies lapse at once", count
+            )
+
+
+def _count_absent(state: DirectoryState) -> Counter[NodeName]:
+    return Counter(copy.node for copies in state.copies.values() for copy in copies if copy.absent)
+
+
+@on_step()
+def check_full_location_starts_eviction(step: Step) -> None:
+    """CAP-2: a new copy that takes its location above the high watermark asks for a tick."""
+    if _writes_while_asleep(step) and _sleeps(step):
+        for copy in _list_new_copies(step):
+            limit = step.config.high * step.find_capacity(step.after, copy.node)
+            staying = _count_settled_slots(step.after, copy.node)
+            require(staying * 1000 <= limit, "CAP-2", "{} starts no eviction", copy.node)
+
+
+def _writes_while_asleep(step: Step) -> bool:
+    """Return whether only the step's own changes can be the cause of a tick."""
+    if type(step.event) is Tick or step.before.deferred or step.after.deferred:
+        return False
+    return _has_written(step) and step.before.alarm_at > step.now
+
+
+def _list_new_copies(step: Step) -> list[Copy]:
+    return [new for _, old, new in step.copy_changes if not old and new.id in step.after.group_of]
+
+
+def _count_settled_slots(state: DirectoryState, location: NodeName) -> int:
+    """Return the slots of the copies that are neither leaving a location nor about to."""
+    slots = 0
+    for copy in list_copies_at(state, location):
+        is_moving = get_group_of(state, copy).state in (MIGRATING_IN, MIGRATING_OUT)
+        if copy.role is INCOMING or (copy.role in (AUTHORITATIVE, REPLICA) and not is_moving):
+            slots += copy.slots
+    return slots
+
+
+@on_step(commands.Command, reports.Report)
+def check_no_tick_without_work(step: Step) -> None:
+    """TIME-1: a put, pin, release, move or single fact asks for a tick only if there is work."""
+    body = getattr(step.event, "body", None)
+    is_frequent = type(body) in (commands.Create, commands.Pin, commands.Unpin, commands.Move)
+    if (is_frequent or len(step.facts) == 1) and _writes_while_asleep(step) and not _sleeps(step):
+        is_full = any(_may_be_above_watermark(step, copy) for copy in _list_new_copies(step))
+        require(is_full or _has_work(step), "TIME-1", "the directory asks for a tick without work")
+
+
+def _may_be_above_watermark(step: Step, copy: Copy) -> bool:
+    state = step.after
+    if copy.store or step.is_near_copy_limit(state, copy.node):
+        return True
+    high = min(step.config.high, SPILL_HIGH) if step.config.spill else step.config.high
+    return state.used[copy.node] * 1000 > high * step.find_capacity(state, copy.node)
+
+
+def _has_work(step: Step) -> bool:
+    before, after = step.before, step.after
+    evictions = after.pressure, after.quota_pressure, after.evicting_to_low, after.eviction_blocked
+    queues = after.ending, after.chain_checks, after.shared_prefixes, after.prefetches
+    is_due = any(due <= step.now for due in after.timed)
+    is_draining = any(group.cause is Cause.DRAIN for group in before.groups.values())
+    # A put may reuse the record in the same step, after its deletion has asked for the tick.
+    has_emptied_record = any(not new.copies for _, new in step.transitions)
+    return any((*evictions, *queues, before.repairing, is_due, is_draining, has_emptied_record))

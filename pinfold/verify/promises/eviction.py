@@ -1,152 +1,287 @@
-"""The promises about the order in which the directory evicts, and how soon."""
+"""The rules about what the directory evicts, how much, and how soon."""
 
 from __future__ import annotations
 
-from pinfold.core import commands
-from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records.capacity import effective_capacity
+from collections import Counter
+from collections.abc import Iterator
+
+from pinfold.core import reports
 from pinfold.core.directory.records.members import find_chain_group
-from pinfold.core.directory.state import Group, NodeLink
-from pinfold.core.evolve import evolve
-from pinfold.core.ids import EVICTED, EVICTING, FREEING, LOCAL, REMOTE, REPLICA, NodeName, Reason
-from pinfold.verify.promises.step import Step, is_held, list_readable, require
+from pinfold.core.directory.state import Copy, DirectoryState, Group
+from pinfold.core.events import Tick
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    FREEING,
+    INCOMING,
+    LOCAL,
+    NO_COPY,
+    REMOTE,
+    REPLICA,
+    RETIRING,
+    Cause,
+    NodeName,
+    Reason,
+)
+from pinfold.verify.promises.records import (
+    SpaceRequest,
+    count_unfreed_slots,
+    get_link,
+    get_usage,
+    is_held,
+    is_live,
+    is_plainly_evictable,
+    list_readable,
+)
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import SPILL_LOW, Step, on_change, on_step
 from pinfold.verify.reference.view import is_conflict, is_selected
 
 
-def check_order(step: Step) -> None:
-    """EVICT-2: check each group that a step evicts for space against those that it spares."""
-    before, puts, victims = step.before, step.list_puts(), list[Group]()
-    for old in before.groups.values():
-        if (
-            step.after.groups.get(old.id, old).reason is Reason.EVICTED
-            and old.state not in (EVICTING, EVICTED)
-            and not (old.leaving or step.session or _find_expiry(step, old) <= step.now)
-            and not any(not p.last and is_selected(old.spec, p) for p in before.purges.values())
-            and old.id not in [spec.group for spec in puts]  # a put replaces an unreadable group
-            and not any(copy.store for copy in before.copies[old.id])  # CHAIN-1
-            and not any(is_conflict(old, each) for each in step.after.groups.values())  # RUN-1
-        ):
-            _check_spared_groups(step, old, puts)
-            victims.append(old)
-    for node in sorted({copy.node for each in victims for copy in before.copies[each.id]}):
-        _check_amount(step, node, victims, puts)
-
-
-def _check_amount(
-    step: Step, node: NodeName, victims: list[Group], puts: list[commands.Spec]
-) -> None:
-    """EVICT-1: eviction for space stops once what stays on a node is below its low watermark."""
-    before, after, config = step.before, step.after, step.config
-    other_causes = config.quotas, before.tenants, before.prefetches, before.hot, before.read_rates
-    if (
-        any(other_causes)
-        or getattr(step.event, "evict", (0, 0))[0]  # see `check_eviction_for_flush`
-        or step.event is None  # the put that evicts between two commands is not known
-        or any((*before.under_replicated, before.repairing, before.shared_prefixes))
-        or len(before.groups) * 1000 >= config.high * config.groups_max
-        or () in before.pressure
-        or any(each.draining for each in before.nodes.values())
-        or any(len(before.copies[each.id]) > 1 for each in victims)
-        or after.links.get(node, NodeLink()).symptoms
-        or not after.nodes[node].alive
-        or 0 < after.nodes[node].copies_max <= 2 * len(before.copies_at[node])
-    ):
-        return
-    staying = sum(
-        copy.slots
-        for copies in after.copies.values()
-        for copy in copies
-        if copy.node == node and copy.role is not FREEING
-    )
-    demand = sum(each.slots for each in puts) + max(before.pressure.values(), default=0)
-    last = max(each.spec.slots for each in victims)
-    low = min(config.low, 850 if config.spill else 1000) * find_capacity(step, node) // 1000
-    require(staying + demand + last > low, "EVICT-1", f"{node} evicts down to {staying} slots")
-    stores = [s for s in config.stores if s.overflow and s.name in after.nodes[node].stores]
-    if config.spill and stores and not demand and before.used[node] <= find_capacity(step, node):
-        has_gap = before.unreachable or after.unreachable or any(v.spec.parent for v in victims)
-        require(has_gap, "EVICT-1", f"{node} evicts, but can spill")
-
-
-def check_eviction_for_flush(step: Step, answer: tuple[int, int, int]) -> None:
-    """FLUSH-1: a stopping node gets the space that it asks for, once, if a group can be evicted."""
-    before, node, (request, slots) = step.before, step.event.node, step.event.evict
-    link = before.links.get(node, NodeLink())
-    if request <= link.evicted[0] or not link.ready:
-        is_same = answer == link.evicted == step.after.links[node].evicted
-        require(is_same, "FLUSH-1", "a repeated request evicts again")
-        return
-    freed, spared = list[int](), False
-    for group in before.groups.values():
-        kept = [copy.id for copy in list_readable(step.after, group.id)]
-        own = [copy for copy in list_readable(before, group.id) if copy.node == node]
-        freed += [copy.slots for copy in own if copy.id not in kept]
-        is_evictable = group.state is LOCAL and not is_held(before, group.id)
-        spared |= is_evictable and any(c.id in kept and c.role is not REPLICA for c in own)
-    is_enough = answer[1] >= slots or len(freed) >= step.config.housekeeping_items or not spared
-    require(answer[0] == request and is_enough, "FLUSH-1", f"{node} gets {answer} for {slots}")
-    largest = max([group.spec.slots for group in before.groups.values()], default=1)
-    is_true = answer[1] == sum(freed) or step.event.facts or before.deferred
-    require(is_true and answer[1] < slots + largest, "FLUSH-1", f"{node} loses {freed} for {slots}")
-
-
-def find_capacity(step: Step, location: NodeName) -> int:
-    return effective_capacity(StepContext(step.after, step.config, 0), location)
-
-
-def find_high_watermarks(step: Step, name: NodeName) -> list[int]:
-    """Return the high watermarks that may apply to a node. Spilling starts at 90% at the latest."""
-    config, node = step.config, step.after.nodes.get(name)
-    return [config.high, min(config.high, 900)] if config.spill and node else [config.high]
-
-
-def _find_expiry(step: Step, group: Group) -> float:
-    """Return the directory time at which a group's TTL ends, or infinity."""
-    if group.spec.ttl_ms > 0 and step.config.eviction in ("adaptive", "ttl"):
-        last_use = step.before.access.get(group.id, (0, 0))[1]
-        return max(last_use, step.before.started_at) + group.spec.ttl_ms
-    return float("inf")
-
-
-def _check_spared_groups(step: Step, victim: Group, puts: list[commands.Spec]) -> None:
-    before, after = step.before, step.after
-    copies = before.copies[victim.id]
-    parents = {*before.children, *before.extending, *[spec.parent for spec in puts]}
-    for spared in after.groups.values():
-        if (
-            spared is before.groups.get(spared.id)
-            and spared.state is LOCAL
-            and spared.spec.key.tenant == victim.spec.key.tenant
-            and parents.isdisjoint(spared.spec.chunks)
-            and not is_held(before, spared.id)
-            and [c.node for c in list_readable(after, spared.id)] == [c.node for c in copies]
-            and len(after.copies[spared.id]) == 1
-        ):
+@on_change()
+def check_tail_and_low_priority_go_first(step: Step) -> None:
+    """EVICT-2: a group is not evicted while its child or a lower priority could go instead."""
+    before = step.before
+    uses_priorities = step.config.eviction == "adaptive" and not before.offloaded
+    for victim in _list_evicted_for_space(step):
+        for spared in _iter_alternatives(step, victim):
             parent = spared.spec.parent and find_chain_group(before, spared.spec.parent)
             require(parent != victim.id, "EVICT-2", "a chain loses its head first")
-            if step.config.eviction == "adaptive" and not before.offloaded:
+            if uses_priorities:
                 is_lower = spared.spec.priority < victim.spec.priority
                 require(not is_lower, "EVICT-2", "a higher priority is evicted first")
 
 
-def check_tick(step: Step) -> None:
-    """TTL-1, CAP-2: the directory does not sleep while it has an unheld group to evict."""
+def _list_evicted_for_space(step: Step) -> list[Group]:
+    if step.session:
+        return []
+    return [
+        group
+        for group in step.before.groups.values()
+        if step.after.groups.get(group.id, group).reason is Reason.EVICTED
+        if is_live(group) and not _has_other_cause(step, group)
+    ]
+
+
+def _has_other_cause(step: Step, group: Group) -> bool:
+    before = step.before
+    has_expired = _find_expiry(step, before, group) <= step.now
+    is_purged = any(
+        not each.last and is_selected(group.spec, each) for each in before.purges.values()
+    )
+    is_rewritten = any(put.group == group.id for put in step.list_puts())
+    may_follow_gap = any(copy.store for copy in before.copies[group.id])
+    has_old_bytes = any(is_conflict(group, other) for other in step.after.groups.values())
+    return any((group.leaving, has_expired, is_purged, is_rewritten, may_follow_gap, has_old_bytes))
+
+
+def _iter_alternatives(step: Step, victim: Group) -> Iterator[Group]:
+    """Yield the tenant's unheld chain ends whose only copy is where the victim's was."""
+    before, after = step.before, step.after
+    nodes = [copy.node for copy in before.copies[victim.id]]
+    parents = {*before.children, *before.extending, *[put.parent for put in step.list_puts()]}
+    for group in after.groups.values():
+        if group is not before.groups.get(group.id) or not is_plainly_evictable(before, group):
+            continue
+        (copy,) = before.copies[group.id]
+        is_peer = [copy.node] == nodes and group.spec.key.tenant == victim.spec.key.tenant
+        if is_peer and parents.isdisjoint(group.spec.chunks):
+            yield group
+
+
+@on_change()
+def check_eviction_stops_at_low_watermark(step: Step) -> None:
+    """EVICT-1: eviction for space stops once what stays on a node is below its low watermark."""
+    victims = _list_evicted_for_space(step)
+    for node in _list_nodes_short_of_slots(step, victims):
+        low = min(step.config.low, SPILL_LOW) if step.config.spill else step.config.low
+        low_slots = low * step.find_capacity(step.after, node) // 1000
+        staying = count_unfreed_slots(step.after, node)
+        largest = max(victim.spec.slots for victim in victims)
+        was_needed = staying + largest + _count_demanded_slots(step) > low_slots
+        require(was_needed, "EVICT-1", "{} evicts down to {} slots", node, staying)
+
+
+@on_change()
+def check_node_spills_instead_of_evicting(step: Step) -> None:
+    """EVICT-1: while no put needs the space, a node that can spill drops no head of a chain."""
+    before, after = step.before, step.after
+    if not step.config.spill or before.unreachable or after.unreachable:
+        return
+    victims = _list_evicted_for_space(step)
+    if any(victim.spec.parent for victim in victims):
+        return
+    for node in _list_nodes_short_of_slots(step, victims):
+        stores = after.nodes[node].stores
+        can_spill = any(store.overflow and store.name in stores for store in step.config.stores)
+        is_urgent = _count_demanded_slots(step) or before.used[node] > step.find_capacity(
+            after, node
+        )
+        require(is_urgent or not can_spill, "EVICT-1", "{} evicts, but can spill", node)
+
+
+def _count_demanded_slots(step: Step) -> int:
+    refused = max(step.before.pressure.values(), default=0)
+    return refused + sum(put.slots for put in step.list_puts())
+
+
+def _list_nodes_short_of_slots(step: Step, victims: list[Group]) -> list[NodeName]:
+    """Return the victims' nodes, if only their watermarks and puts can explain the evictions."""
+    if not victims or _may_evict_for_other_limit(step):
+        return []
+    copies = [copy for victim in victims for copy in step.before.copies[victim.id]]
+    if len(copies) > len(victims):  # a group with replicas may have been evicted for another node
+        return []
+    return sorted({copy.node for copy in copies if _is_limited_by_slots(step, copy.node)})
+
+
+def _is_limited_by_slots(step: Step, node: NodeName) -> bool:
+    before, after = step.before, step.after
+    if step.is_near_copy_limit(before, node) or step.is_near_copy_limit(after, node):
+        return False
+    return after.nodes[node].alive and not get_link(after, node).symptoms
+
+
+def _may_evict_for_other_limit(step: Step) -> bool:
+    state = step.before
+    config = step.config
+    if step.event is None:  # the put that evicts between two commands is not known
+        return True
+    is_flush = type(step.event) is reports.Heartbeat and SpaceRequest(*step.event.evict).id
+    has_quotas = config.quotas or state.tenants
+    is_balancing = state.hot or state.read_rates or state.shared_prefixes
+    is_copying = state.prefetches or state.under_replicated or state.repairing
+    is_draining = any(node.draining for node in state.nodes.values())
+    lacks_records = (
+        () in state.pressure or len(state.groups) * 1000 >= config.high * config.groups_max
+    )
+    return any((is_flush, has_quotas, is_balancing, is_copying, is_draining, lacks_records))
+
+
+@on_change()
+def check_spilled_child_releases_parent(step: Step) -> None:
+    """EVICT-2: a child keeps its parent on a node only until it is spilled or absent."""
     state = step.after
-    for group in state.groups.values() if state.alarm_at > step.now else ():
-        if group.state not in (LOCAL, REMOTE) or is_held(state, group.id):
-            continue
-        expiry = _find_expiry(evolve(step, before=state), group)
-        require(state.alarm_at <= expiry, "TTL-1", "a group outlives its TTL")
-        if step.before.groups.get(group.id) is not group:
-            continue
+    offloaded = Counter(
+        group.spec.parent
+        for group in state.groups.values()
+        if group.spec.parent and _is_offloaded(state, group)
+    )
+    require(state.offloaded == offloaded, "EVICT-2", "a spilled child protects its parent")
+
+
+def _is_offloaded(state: DirectoryState, group: Group) -> bool:
+    away = [copy for copy in state.copies[group.id] if copy.store or copy.absent]
+    return any(copy.role is AUTHORITATIVE or copy.id == group.target for copy in away)
+
+
+@on_change()
+def check_needed_source_is_not_leaving(step: Step) -> None:
+    """USE-1, MOVE-2: a retiring copy is kept while it is pinned, or the last intact one."""
+    state = step.after
+    for key, copies in state.copies.items():
+        for copy in copies:
+            if copy.role is not RETIRING or _is_leaving(state, state.groups[key], copy):
+                continue
+            is_spared = state.leaving.get(copy.node, 0) <= _count_leaving(state).get(copy.node, 0)
+            if copy.id in state.pinned:
+                require(is_spared, "USE-1", "{} is pinned, but is going to be freed", copy.id)
+            require(is_spared, "MOVE-2", "the last intact copy is going to be freed")
+
+
+@on_change()
+def check_eviction_counts_on_leaving_space(step: Step) -> None:
+    """CAP-2: eviction counts on exactly the space that is about to be freed."""
+    require(
+        step.after.leaving == _count_leaving(step.after), "CAP-2", "pending space is miscounted"
+    )
+
+
+@on_change()
+def check_abandoned_transfer_may_be_stuck(step: Step) -> None:
+    """CAP-2: an abandoned transfer may hang, so its slots count as stuck until they are freed."""
+    state = step.after
+    abandoned = Counter[NodeName]()
+    for _, old, new in step.copy_changes:
+        is_abandoned = old and old.role is INCOMING and new.role is FREEING
+        if is_abandoned and new.id in state.group_of and not new.store:
+            abandoned[new.node] += new.slots
+    for node in *abandoned, *state.stuck_freeing:
+        stuck = state.stuck_freeing.get(node, 0)
+        require(stuck >= abandoned[node], "CAP-2", "an abandoned copy counts as free")
+        require(stuck <= state.freeing.get(node, 0), "CAP-2", "freed slots count as stuck")
+
+
+def _count_leaving(state: DirectoryState) -> dict[NodeName, int]:
+    slots: dict[NodeName, int] = {}
+    for group in state.groups.values():
+        for copy in state.copies[group.id]:
+            if _is_leaving(state, group, copy):
+                slots[copy.node] = slots.get(copy.node, 0) + copy.slots
+    return slots
+
+
+def _is_leaving(state: DirectoryState, group: Group, copy: Copy) -> bool:
+    if copy.role is RETIRING:
+        is_intact = not group.reason and copy.id.content_revision >= group.created
+        is_last = is_intact and not list_readable(state, group.id)
+        return copy.absent or not (is_last or copy.id in state.pinned)
+    if copy.role is FREEING or copy.id == group.source:
+        return True
+    # A spilled group gives up its promised replicas.
+    is_spilling = group.source != NO_COPY and group.cause is Cause.PRESSURE
+    return is_spilling and copy.role is REPLICA and group.wanted_copies > 1
+
+
+@on_step(Tick)
+def check_group_expires_on_time(step: Step) -> None:
+    """TTL-1: the directory does not sleep past the end of an unheld group's TTL."""
+    for group in _list_spared_groups(step):
+        expiry = _find_expiry(step, step.after, group)
+        require(step.after.alarm_at <= expiry, "TTL-1", "a group outlives its TTL")
+
+
+@on_step(Tick)
+def check_shrunk_location_is_evicted(step: Step) -> None:
+    """CAP-2: the directory does not sleep while an unheld copy exceeds a reduced capacity."""
+    state = step.after
+    if not state.shrunk:
+        return
+    for group in _list_spared_groups(step):
         readable = list_readable(state, group.id)
         # The last readable replica stays while its owner is absent.
-        for copy in readable if [each.role for each in readable] != [REPLICA] else ():
+        is_last_replica = [copy.role for copy in readable] == [REPLICA]
+        if is_last_replica or step.before.groups.get(group.id) is not group:
+            continue
+        for copy in readable:
             staying = state.used[copy.node] - state.leaving.get(copy.node, 0)
-            is_over = copy.node in state.shrunk and staying > find_capacity(step, copy.node)
-            require(not is_over, "CAP-2", f"{copy.node} stays above its capacity")
-        tenant = group.spec.key.tenant
-        is_over = 0 < step.find_quota(tenant) < state.tenant_slots.get(tenant, 0)
-        require(
-            not is_over or tenant in state.over_quota, "CAP-2", "a tenant stays above its quota"
-        )
+            is_over = copy.node in state.shrunk and staying > step.find_capacity(state, copy.node)
+            require(not is_over, "CAP-2", "{} stays above its capacity", copy.node)
+
+
+@on_step(Tick)
+def check_tenant_above_quota_is_evicted(step: Step) -> None:
+    """CAP-2: a tenant with an unheld group stays above its quota only until a retry."""
+    state = step.after
+    for tenant, slots in state.tenant_slots.items():
+        if 0 < step.find_quota(tenant) < slots and tenant not in state.over_quota:
+            for group in _list_spared_groups(step):
+                can_go = (
+                    group.spec.key.tenant == tenant and step.before.groups.get(group.id) is group
+                )
+                require(not can_go, "CAP-2", "a tenant stays above its quota")
+
+
+def _list_spared_groups(step: Step) -> list[Group]:
+    """Return the groups that could be evicted, or none if the next tick follows at once."""
+    state = step.after
+    if state.alarm_at <= step.now:
+        return []
+    settled = [group for group in state.groups.values() if group.state in (LOCAL, REMOTE)]
+    return [group for group in settled if not is_held(state, group.id)]
+
+
+def _find_expiry(step: Step, state: DirectoryState, group: Group) -> float:
+    """Return the directory time at which a group's TTL ends, or infinity."""
+    if group.spec.ttl_ms > 0 and step.config.eviction in ("adaptive", "ttl"):
+        return max(get_usage(state, group.id).used_at_ms, state.started_at) + group.spec.ttl_ms
+    return float("inf")

@@ -1,102 +1,186 @@
-"""What the directory must conclude from a node's inventory."""
+"""The rules about what the directory concludes from a node's inventory."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from pinfold.core import orders
-from pinfold.core.directory.state import SELF_KEY, DirectoryState
+from pinfold.core import orders, reports
+from pinfold.core.directory.state import Copy, Group
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import FREEING, INCOMING, WRITING, CopyId
+from pinfold.core.ids import FREEING, INCOMING, WRITING
 from pinfold.core.reports import Condition
-from pinfold.verify.promises.node_orders import find_copy, list_ordered, make_order
-from pinfold.verify.promises.step import Step, require
+from pinfold.verify.promises.node_orders import find_assignment
+from pinfold.verify.promises.records import (
+    find_copy,
+    get_group_of,
+    get_link,
+    get_tier,
+    is_awaited,
+    list_copies_at,
+)
+from pinfold.verify.promises.rules import RuleSet, require
+from pinfold.verify.promises.step import Step, on_node_message
+
+on_inventory = RuleSet[Step]()
+"""Each step that compares a whole inventory. `event` has the entries of all its parts."""
 
 
-def is_awaited(state: DirectoryState, location: Any) -> bool:
-    return state.restored.get(SELF_KEY) not in (None, state.restored.get(location))
+class Comparison(NamedTuple):
+    """A recorded copy before and after an inventory, with its entry."""
+
+    old: Copy
+    new: Copy | None
+    entry: reports.InventoryEntry | None
+    is_conclusive: bool
+    """Whether the node had received the copy's last order when it took the inventory."""
 
 
-def check_inventory(step: Step) -> None:
-    """INV-1: once a whole inventory is compared, the records and the node agree or are repaired."""
-    event, before, after = step.event, step.before, step.after
-    parts, earlier = {}, before.partial_inventories.get(event.node)
-    if earlier and (earlier.snapshot, earlier.term) == (event.snapshot, event.term):
+@on_node_message(reports.Inventory)
+def check_adoption_asks_for_next_page(step: Step) -> None:
+    """COPY-2: exactly the response to the last `Identify` leads to the next, until none is left."""
+    inventory = step.event
+    if not inventory.page:
+        return
+    link = get_link(step.before, inventory.node)
+    _, last_identify = link.identify_numbers
+    expected = []
+    if link.pages and (inventory.term, inventory.number) == (step.after.meta.term, last_identify):
+        expected = [orders.Identify(link.pages[0], page=len(link.pages) > 1)]
+    sent = step.list_orders(orders.Identify)
+    require(sent == expected, "COPY-2", "an adoption continues with {}", sent)
+
+
+@on_node_message(reports.Inventory)
+def check_only_whole_inventory_counts(step: Step) -> None:
+    """INV-1: an inventory is compared once all its parts are there. An older one is ignored."""
+    inventory = step.event
+    before, after = step.before, step.after
+    if inventory.page:
+        return
+    parts = {}
+    earlier = before.partial_inventories.get(inventory.node)
+    if earlier and earlier.snapshot > inventory.snapshot:
+        is_ignored = after.partial_inventories == before.partial_inventories
+        require(is_ignored, "INV-1", "an old part counts")
+        return
+    if earlier and (earlier.snapshot, earlier.term) == (inventory.snapshot, inventory.term):
         parts = dict(earlier.parts)
-    elif earlier and earlier.snapshot > event.snapshot:
-        require(
-            after.partial_inventories == before.partial_inventories, "INV-1", "an old part counts"
-        )
-        return
-    parts[event.part] = event.entries
-    is_partial = event.node in after.partial_inventories
-    require(is_partial == (len(parts) < event.parts), "INV-1", f"{event} is miscounted")
-    if is_partial or event.node in after.comparing:
-        return
-    event = evolve(event, entries=sum(parts.values(), ()))
-    entries, is_adopting = (
-        {entry.copy: entry for entry in event.entries},
-        is_awaited(before, event.node),
-    )
-    freed, is_this_term = list_ordered(step, orders.Free), event.term == after.meta.term
-    is_complete = is_this_term and event.number >= before.numbers.get(event.node, 0)
-    for copy_id in before.copies_at.get(event.node, ()):
-        copy, entry = find_copy(after, copy_id), entries.get(copy_id)
-        if not is_adopting:
-            _check_copy_in_inventory(step, copy_id, entry)
-        if copy and entry and entry.condition is Condition.VERIFIED:
-            tier = after.hints.get(copy_id, copy.tier)
-            was_coming = getattr(find_copy(before, copy_id), "role", None) is INCOMING
-            is_right = (
-                copy.role is not INCOMING and not copy.absent and (tier is entry.tier or was_coming)
-            )
-            require(
-                copy_id in freed if copy.role is FREEING else is_right,
-                "INV-1",
-                f"{entry} leaves {copy}",
-            )
-        elif copy and not entry:
-            require(not is_complete or copy_id in freed, "INV-1", f"{copy} is missing, and stays")
-    for entry in event.entries:
-        is_known = entry.copy in before.group_of or entry.copy in after.group_of
-        is_skipped = (
-            entry.copy in before.freed_during_inventory.get(event.node, ()) or entry.copy.shard
-        )
-        if not (is_known or is_skipped or (is_adopting and is_awaited(after, event.node))):
-            is_right = (entry.copy in freed) == (entry.condition is not Condition.FREEING)
-            require(
-                is_right and after.links[event.node].has_unknown_copies, "CAP-1", f"{entry} stays"
-            )
-    if is_this_term and not is_adopting:
-        require(after.links[event.node].ready, "LIVE-1", "an inventory leaves its node unready")
+    parts[inventory.part] = inventory.entries
+    is_partial = inventory.node in after.partial_inventories
+    require(is_partial == (len(parts) < inventory.parts), "INV-1", "{} is miscounted", inventory)
+    if not is_partial and inventory.node not in after.comparing:
+        on_inventory.check(evolve(step, event=evolve(inventory, entries=sum(parts.values(), ()))))
 
 
-def _check_copy_in_inventory(step: Step, key: CopyId, entry: Any) -> None:
-    """INV-1: a copy is given up exactly if the inventory proves its loss. Orders are repeated."""
-    before, event = step.before, step.event
-    old, new, group = (
-        find_copy(before, key),
-        find_copy(step.after, key),
-        before.groups[before.group_of[key]],
-    )
-    if old is None or sum(copy.node == old.node for copy in before.copies[group.id]) > 1:
+def _iter_comparisons(step: Step) -> Iterator[Comparison]:
+    inventory = step.event
+    entries = {entry.copy: entry for entry in inventory.entries}
+    is_this_term = inventory.term == step.before.meta.term
+    for copy in list_copies_at(step.before, inventory.node):
+        is_conclusive = is_this_term and inventory.number >= step.before.ordered.get(copy.id, 0)
+        yield Comparison(copy, find_copy(step.after, copy.id), entries.get(copy.id), is_conclusive)
+
+
+def _depends_on_entry_alone(step: Step, copy: Copy, entry: reports.InventoryEntry | None) -> bool:
+    """Return whether no adoption, second copy or overlapping run can decide a copy's fate."""
+    state = step.before
+    group = get_group_of(state, copy)
+    is_only_copy = sum(each.node == copy.node for each in state.copies[group.id]) == 1
+    if is_awaited(state, copy.node) or not is_only_copy:
+        return False
+    return not step.is_contested(group.id, entry.manifest if entry else group.manifest)
+
+
+@on_inventory()
+def check_copy_is_given_up_only_with_proof(step: Step) -> None:
+    """INV-1: a copy is given up exactly if it has other bytes, or is missing after its order."""
+    for old, new, entry, is_conclusive in _iter_comparisons(step):
+        if old.role is FREEING or not _depends_on_entry_alone(step, old, entry):
+            continue
+        if entry is None or entry.condition is Condition.FREEING:
+            is_lost = is_conclusive
+        else:
+            is_lost = _has_other_bytes(get_group_of(step.before, old), entry)
+        is_given_up = new is None or new.role is FREEING
+        require(is_given_up == is_lost, "INV-1", "{} turns {} into {}", entry, old, new)
+
+
+def _has_other_bytes(group: Group, entry: reports.InventoryEntry) -> bool:
+    is_current = group.state is not WRITING and entry.copy.content_revision >= group.created
+    return is_current and entry.condition is Condition.VERIFIED and entry.manifest != group.manifest
+
+
+@on_inventory()
+def check_freeing_ends_or_is_ordered_again(step: Step) -> None:
+    """INV-1: a freed copy is dropped once it is missing. A lost `Free` is sent again."""
+    freed = step.list_ordered_copies(orders.Free)
+    for old, new, entry, is_conclusive in _iter_comparisons(step):
+        if old.role is FREEING and _depends_on_entry_alone(step, old, entry):
+            is_gone = is_conclusive and entry is None
+            require((new is None) == is_gone, "INV-1", "{} turns {} into {}", entry, old, new)
+            has_begun = entry is not None and entry.condition is Condition.FREEING
+            is_due = not (is_gone or has_begun)
+            require((old.id in freed) == is_due, "INV-1", "{} leads to freeing {}", entry, freed)
+
+
+@on_inventory()
+def check_missing_order_is_repeated(step: Step) -> None:
+    """INV-1: an expected copy that its node does not know is ordered again."""
+    ordered = step.list_ordered_copies(orders.Reserve, orders.Fetch)
+    for old, new, entry, _ in _iter_comparisons(step):
+        if new and new.role is INCOMING and entry is None:
+            if _depends_on_entry_alone(step, old, entry) and find_assignment(step, new):
+                require(new.id in ordered, "INV-1", "{} is not ordered again", new.id)
+
+
+@on_inventory()
+def check_verified_copy_is_present(step: Step) -> None:
+    """INV-1: a copy that is listed as verified is complete and present in that tier, or freed."""
+    for old, new, entry, _ in _iter_comparisons(step):
+        if not (new and entry and entry.condition is Condition.VERIFIED):
+            continue
+        if new.role is FREEING:
+            require(new.id in step.list_ordered_copies(orders.Free), "INV-1", "{} stays", entry)
+            continue
+        require(new.role is not INCOMING and not new.absent, "INV-1", "{} leaves {}", entry, new)
+        if old.role is not INCOMING:
+            require(
+                get_tier(step.after, new) is entry.tier, "INV-1", "{} keeps its old tier", entry
+            )
+
+
+@on_inventory()
+def check_unlisted_copy_does_not_stay(step: Step) -> None:
+    """INV-1: if the node had received every order, a copy that it lacks is dropped or freed."""
+    inventory = step.event
+    last_order = step.before.numbers.get(inventory.node, 0)
+    if inventory.term == step.after.meta.term and inventory.number >= last_order:
+        freed = step.list_ordered_copies(orders.Free)
+        for _, new, entry, _ in _iter_comparisons(step):
+            if new and not entry:
+                require(new.id in freed, "INV-1", "{} is missing, and stays", new)
+
+
+@on_inventory()
+def check_unrecorded_copy_is_freed(step: Step) -> None:
+    """CAP-1: a listed copy without a record is noted and freed, once no restore can adopt it."""
+    before, after = step.before, step.after
+    name = step.event.node
+    if is_awaited(before, name) and is_awaited(after, name):
         return
-    if step.is_contested(group.id, entry.manifest if entry else group.manifest):
-        return
-    is_newer = event.term == before.meta.term and event.number >= before.ordered.get(key, 0)
-    is_gone = is_newer and (entry is None or entry.condition is Condition.FREEING)
-    if old.role is FREEING:
-        is_right = (new is None) == (is_newer and entry is None)
-        is_due = new is not None and (entry is None or entry.condition is not Condition.FREEING)
-        is_right &= (key in list_ordered(step, orders.Free)) == is_due
-    else:
-        if (
-            entry
-            and entry.condition is Condition.VERIFIED
-            and key.content_revision >= group.created
-        ):
-            is_gone = group.state is not WRITING and entry.manifest != group.manifest
-        is_right = is_gone == (new is None or new.role is FREEING)
-        if new and new.role is INCOMING and entry is None and make_order(step, new):
-            is_right &= key in list_ordered(step, orders.Reserve, orders.Fetch)
-    require(is_right, "INV-1", f"{entry} turns {old} into {new}")
+    known = {*before.group_of, *after.group_of, *before.freed_during_inventory.get(name, ())}
+    freed = step.list_ordered_copies(orders.Free)
+    for entry in step.event.entries:
+        if entry.copy not in known and not entry.copy.shard:
+            needs_order = entry.condition is not Condition.FREEING
+            require((entry.copy in freed) == needs_order, "CAP-1", "{} is mishandled", entry)
+            require(after.links[name].has_unknown_copies, "CAP-1", "{} is not noted", entry)
+
+
+@on_inventory()
+def check_inventory_makes_node_ready(step: Step) -> None:
+    """LIVE-1: after an inventory of this term, a node can get new copies."""
+    name = step.event.node
+    if step.event.term == step.after.meta.term and not is_awaited(step.before, name):
+        require(step.after.links[name].ready, "LIVE-1", "an inventory leaves its node unready")

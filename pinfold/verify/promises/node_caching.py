@@ -1,262 +1,300 @@
-"""TIER-1: how far a node demotes, what it promotes, and which spare files it gives up."""
+"""The rules that full tiers demote, that reads promote, and that nothing else moves a copy."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator
 
-from pinfold.core import events, orders, requests
-from pinfold.core.ids import NO_COPY, SLOT_BYTES, Tier
-from pinfold.core.node import Node
-from pinfold.core.node.state import Copy, LocalMove, NodeState, Stage, StorageOp, TierRoom
-from pinfold.verify.promises.node_tiers import find_tier
-from pinfold.verify.promises.step import require
-
-
-def check_caching(before: NodeState, node: Node, event: Any, now: int) -> None:
-    state = node.state
-    if len(state.slots) == 1:
-        return
-    started = [move for key, move in state.moves.items() if move != before.moves.get(key)]
-    for key in state.moves:
-        is_running = key in state.copies and len(state.copies[key].places) > 1
-        require(is_running, "TIER-1", f"the finished move of {key} counts toward the limits")
-    for key in state.promotions.keys() - before.promotions:
-        is_faster = state.promotions[key][0] < (find_tier(before.copies[key]) or 0)
-        require(is_faster and key not in state.surplus, "TIER-1", f"{key} cannot be promoted")
-    for room in node.config.tiers[:-1] if state.flush_queue is None else ():
-        if demoted := [m for m in started if m.source is room.tier < m.target and not m.exempt]:
-            _check_demotions(before, node, event, room, demoted, now)
-        _check_pressure(before, node, event, room)
-        _check_waiting_orders(before, node, event, room, now)
-    if type(event) is events.BlocksLoaded and state.reads != before.reads:
-        _check_promotion_after_read(before, node, before.ops[event.job], now)
-    if started and Tier.SSD in state.spares:
-        _check_spares(before, node, started)
-    if type(event) is orders.Prefetch:
-        _check_prefetch(before, node, event, now)
-    elif type(event) is requests.Read and state.ops != before.ops and not event.patient:
-        _check_file_read(before, node, event, now)
-    for key, count in state.reads.items():
-        if (added := count - before.reads.get(key, 0)) > 0 and key in state.copies:
-            is_hot = key in before.recent_reads or added > 1
-            expected = is_hot if _has_file(before.copies[key]) else before.recent_reads.get(key)
-            is_right = state.recent_reads.get(key) == expected or type(event) is requests.HaveRead
-            require(is_right, "TIER-1", f"a read leaves the hot copies {state.recent_reads}")
-            if _has_file(before.copies[key]) and type(event) is events.BlocksLoaded:
-                in_memory = sum(len(lru) for tier, lru in before.lru.items() if tier < Tier.SSD)
-                recent = [*[k for k in before.recent_reads if k != key], key][-max(1, in_memory) :]
-                require(
-                    [*state.recent_reads] == recent, "TIER-1", "the wrong reads count as recent"
-                )
+from pinfold.core import effects, events, orders, reports, requests
+from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, Tier
+from pinfold.core.node.state import Copy, LocalMove, NodeState, OpKind, Stage, TierRoom
+from pinfold.verify.promises.node_step import NodeStep, find_stage, find_tier, on_active_node
+from pinfold.verify.promises.node_tiers import can_take
+from pinfold.verify.promises.rules import require
 
 
-def _has_file(copy: Copy) -> bool:
-    return any(place.instance.tier is Tier.SSD for place in copy.places)
-
-
-def _can_move(node: Node, now: int) -> bool:
-    state, config = node.state, node.config
+def _can_start_move(step: NodeStep) -> bool:
+    state = step.after
+    if state.move_retry_at > step.now or state.flush_queue is not None:
+        return False
     size = sum(move.slots for move in state.moves.values()) * SLOT_BYTES
-    is_within = len(state.moves) < config.local_moves_max and size < config.local_moves_bytes
-    return is_within and state.move_retry_at <= now and state.flush_queue is None
+    return len(state.moves) < step.config.local_moves_max and size < step.config.local_moves_bytes
 
 
-def _has_room(node: Node, room: TierRoom, copy: Copy) -> bool:
-    state = node.state
+def _has_room(step: NodeStep, room: TierRoom, copy: Copy) -> bool:
+    state = step.after
     headers = room.header_slots * (len(state.lru[room.tier]) + len(state.moves) + 1)
-    is_foreign = room.tier is Tier.DRAM and node.config.tenant not in ("", copy.spec.key.tenant)
     fits = copy.spec.slots + headers <= state.slots[room.tier].free_slots
-    return fits and not is_foreign and room.tier not in state.lost_tiers
+    return fits and can_take(step, state, room.tier, copy.spec)
 
 
-def _can_promote(before: NodeState, node: Node, room: TierRoom, copy: Copy, now: int) -> bool:
-    fits = _has_room(node, room, copy) and copy.spec.slots * 100 <= room.low_percent * room.slots
-    is_blocked = before.admission_queue or before.surplus or node.state.guards
-    return fits and node.config.promote and _can_move(node, now) and not is_blocked
+def _is_idle(state: NodeState, key: CopyId, tier: Tier) -> bool:
+    return len(state.copies[key].places) == 1 and (key, tier) not in state.guard_counts
 
 
-def _find_promotion_space(state: NodeState, node: Node) -> int:
-    space = sum(room.slots for room in node.config.tiers[:-1])
-    free = max(1, sum(pool.free_slots for pool in state.slots.values()))
-    return min(space, free) if state.spares else space
+def _list_demotable(step: NodeStep, tier: Tier) -> list[CopyId]:
+    """Return the idle copies of a tier for which a slower one has space."""
+    state = step.after
+    slower = [room for room in step.config.tiers if room.tier > tier]
+    idle = [key for key in state.lru[tier] if _is_idle(state, key, tier)]
+    return [key for key in idle if any(_has_room(step, room, state.copies[key]) for room in slower)]
 
 
-def _check_pressure(before: NodeState, node: Node, event: Any, room: TierRoom) -> None:
-    """Check that a tier demotes only once its copies and demands pass the high watermark."""
-    state, tier = node.state, room.tier
-    if state.under_pressure[tier] and not (before.under_pressure[tier] and before.started):
-        wanted = {
-            *before.promotions,
-            *state.admission_queue,
-            *before.admission_queue,
-            *getattr(event, "copies", ()),
-        }
-        wanted.add(getattr(getattr(event, "body", event), "copy", NO_COPY))
-        copies = [state.copies[key] for key in wanted if key in state.copies]
-        demand = sum(
-            c.spec.slots
-            for c in copies
-            if c.id in before.promotions or all(p.instance.tier is not tier for p in c.places)
-        )
-        is_full = (state.slots[tier].used + demand) * 100 > room.high_percent * room.slots
-        require(is_full, "TIER-1", f"{tier.name} demotes below its high watermark")
+def _is_above_low(room: TierRoom, slots: int) -> bool:
+    return slots * 100 > min(room.low_percent, room.high_percent) * room.slots
 
 
-def _check_waiting_orders(
-    before: NodeState, node: Node, event: Any, room: TierRoom, now: int
-) -> None:
-    """Check that a new copy waits for its tier, as long as demotion can make space there."""
-    state, body = node.state, getattr(event, "body", None)
-    asked = [each.order for each in before.admission_queue.values()]
-    if isinstance(body, orders.Reserve | orders.Fetch) and body.copy not in before.copies:
-        asked.append(body)
-    for order in asked[:1] if not node.config.tenant and room.tier not in state.lost_tiers else ():
-        copy, fits = (
-            state.copies.get(order.copy),
-            order.spec.slots * 100 <= room.low_percent * room.slots,
-        )
-        if (
-            fits
-            and order.tier is room.tier
-            and copy
-            and copy.places
-            and copy.places[0].instance.tier is not room.tier
+def _is_small_enough(room: TierRoom, copy: Copy) -> bool:
+    """Return whether a copy alone would not start the demotion of itself."""
+    return copy.spec.slots * 100 <= room.low_percent * room.slots
+
+
+def _list_watermark_demotions(step: NodeStep) -> list[LocalMove]:
+    """Return the new demotions, unless they may make space for a promotion or a waiting copy."""
+    if not step.started_moves or type(step.event) in (
+        requests.Read,
+        orders.Prefetch,
+        events.BlocksLoaded,
+    ):
+        return []
+    if any(state.promotions or state.admission_queue for state in (step.before, step.after)):
+        return []
+    return [move for move in step.started_moves if move.target > move.source]
+
+
+@on_active_node()
+def check_demotion_starts_above_high_watermark(step: NodeStep) -> None:
+    """TIER-1: a tier starts to demote only if it is above its high watermark, with all demands."""
+    before, after = step.before, step.after
+    for room in step.config.tiers[:-1]:
+        was_demoting = before.under_pressure[room.tier] and before.started
+        if after.under_pressure[room.tier] and not was_demoting and after.flush_queue is None:
+            slots = after.slots[room.tier].used + _count_demand(step, room.tier)
+            is_full = slots * 100 > room.high_percent * room.slots
+            require(is_full, "TIER-1", "{} demotes below its high watermark", room.tier.name)
+
+
+def _count_demand(step: NodeStep, tier: Tier) -> int:
+    """Return the slots of all copies that may be waiting to enter a tier."""
+    before, after = step.before, step.after
+    keys = {*before.promotions, *before.admission_queue, *after.admission_queue}
+    keys.update(getattr(step.event, "copies", ()))
+    keys.add(getattr(step.order or step.event, "copy", NO_COPY))
+    copies = [after.copies[key] for key in keys & after.copies.keys()]
+    return sum(
+        copy.spec.slots
+        for copy in copies
+        if copy.id in before.promotions or find_stage(copy, tier) is None
+    )
+
+
+@on_active_node()
+def check_full_tier_demotes(step: NodeStep) -> None:
+    """TIER-1: a tier does not rest above its high watermark while a copy can be demoted."""
+    before, after = step.before, step.after
+    has_changed = after.copies != before.copies or after.ops != before.ops
+    if not has_changed or after.moves or before.move_retry_at > step.now:
+        return
+    for room in step.config.tiers[:-1]:
+        if after.slots[room.tier].used * 100 > room.high_percent * room.slots and _can_start_move(
+            step
         ):
-            moves = [
-                state.moves[op.copy]
-                for job, op in state.ops.items()
-                if job in before.ops and op.copy in state.moves
-            ]
-            can_wait = any(move.source is room.tier for move in moves)
-            for key in state.lru[room.tier] if _can_move(node, now) else ():
-                is_idle = (key, room.tier) not in state.guard_counts and len(
-                    state.copies[key].places
-                ) == 1
-                can_wait |= is_idle and _has_room(node, node.config.tiers[-1], state.copies[key])
-            require(not can_wait, "TIER-1", f"{copy.id} does not wait for {room.tier.name}")
+            require(not _list_demotable(step, room.tier), "TIER-1", "{} stays full", room.tier.name)
 
 
-def _check_promotion_after_read(before: NodeState, node: Node, op: StorageOp, now: int) -> None:
-    """Check that a read promotes a copy from slower memory, and from a file only if it is hot."""
-    state, room, copy = node.state, node.config.tiers[0], before.copies[op.copy]
-    if len(copy.places) > 1 or find_tier(copy) in (None, room.tier) or before.promotions:
-        return
-    move = state.moves.get(copy.id)
-    is_promoted = copy.id in state.promotions or bool(move and move.target < move.source)
-    is_worth = node.config.promote and (op.tier < Tier.SSD or state.recent_reads.get(copy.id))
-    can_start = _can_promote(before, node, room, copy, now)
-    is_right = is_promoted >= can_start if is_worth else not is_promoted
-    require(is_right, "TIER-1", "a read promotes a cold copy, or leaves a hot one")
+@on_active_node()
+def check_demotion_ends_at_low_watermark(step: NodeStep) -> None:
+    """TIER-1: demotion continues down to the low watermark, and without a demand no further."""
+    state = step.after
+    last_moves = {move.source: move for move in _list_watermark_demotions(step)}
+    for tier, last in last_moves.items():
+        room = step.get_room(tier)
+        leaving = sum(move.slots for move in state.moves.values() if move.source is tier)
+        staying = state.slots[tier].used - leaving
+        if type(step.event) is not orders.Order:
+            require(_is_above_low(room, staying + last.slots), "TIER-1", "{} goes too far", last)
+        if _is_above_low(room, staying) and _can_start_move(step):
+            left = _list_demotable(step, tier) + _list_with_spare_file(state, tier)
+            require(not left, "TIER-1", "{} stay in {}", left, tier.name)
 
 
-def _check_demotions(
-    before: NodeState, node: Node, event: Any, room: TierRoom, demoted: list[LocalMove], now: int
-) -> None:
-    """Check that demotion continues to the low watermark, and no further without a demand."""
-    state, low = node.state, min(room.low_percent, room.high_percent) * room.slots
-    leaving = sum(move.slots for move in state.moves.values() if move.source is room.tier)
-    staying = state.slots[room.tier].used - leaving
-    has_demand = isinstance(event, requests.Read | orders.Prefetch | events.BlocksLoaded)
-    if has_demand or any(each.promotions or each.admission_queue for each in (before, state)):
-        return
-    for move in demoted:
-        is_used = any((g.copy, g.tier) == (move.copy, room.tier) for g in state.guards.values())
-        require(not is_used, "TIER-1", "a copy is demoted while it is read")
-        order = list(before.lru[room.tier])
-        if state.recent_reads.get(move.copy) and move.copy in order and not node.config.tenant:
-            colder = [
-                state.copies[k]
-                for k in order[: order.index(move.copy)]
-                if k in state.lru[room.tier] and (k, room.tier) not in state.guard_counts
-            ]
-            can_go = any(
-                len(c.places) == 1 and _has_room(node, node.config.tiers[-1], c) for c in colder
-            )
-            require(not can_go, "TIER-1", "a hot copy is demoted before a colder one")
-    if type(event) is not orders.Order:
-        require((staying + demoted[-1].slots) * 100 > low, "TIER-1", f"{demoted} go too far")
-    for key in state.lru[room.tier] if staying * 100 > low and _can_move(node, now) else ():
-        copy, slower = state.copies[key], [t for t in node.config.tiers if t.tier > room.tier]
-        others = [place.stage for place in copy.places if place.instance.tier is not room.tier]
-        can_go = (
-            others == [Stage.SPARE] if others else any(_has_room(node, t, copy) for t in slower)
+def _list_with_spare_file(state: NodeState, tier: Tier) -> list[CopyId]:
+    """Return the unguarded copies that can leave a tier without a write."""
+    return [
+        key
+        for key in state.lru[tier]
+        if (key, tier) not in state.guard_counts
+        if sorted(place.stage for place in state.copies[key].places)
+        == [Stage.VERIFIED, Stage.SPARE]
+    ]
+
+
+@on_active_node()
+def check_guarded_copy_is_not_demoted(step: NodeStep) -> None:
+    """TIER-1: a watermark demotes no copy that a process is reading."""
+    for move in _list_watermark_demotions(step):
+        guarded = [(guard.copy, guard.tier) for guard in step.after.guards.values()]
+        require(
+            (move.copy, move.source) not in guarded, "TIER-1", "a copy is demoted while it is read"
         )
-        require((key, room.tier) in state.guard_counts or not can_go, "TIER-1", f"{key} stays")
 
 
-def _check_spares(before: NodeState, node: Node, started: list[LocalMove]) -> None:
-    """Check that a flush displaces no spare, and a demotion none of a copy that could use it."""
-    state, writes = node.state, [move for move in started if move.target is Tier.SSD]
-    is_new = writes and all(
-        not _has_file(before.copies.get(m.copy, state.copies[m.copy])) for m in writes
+@on_active_node()
+def check_coldest_copy_is_demoted(step: NodeStep) -> None:
+    """TIER-1: a demotion that needs a write passes over no colder, idle copy that is as small."""
+    if step.config.tenant or type(step.event) is orders.Prefetch:
+        return
+    for move in step.started_moves:
+        if move.target > move.source and move.copy in step.before.lru[move.source]:
+            needs_write = len(step.before.copies[move.copy].places) == 1
+            colder = list(_iter_colder_copies(step, move))
+            require(not (needs_write and colder), "TIER-1", "{} passes over {}", move, colder)
+
+
+def _iter_colder_copies(step: NodeStep, move: LocalMove) -> Iterator[CopyId]:
+    state = step.after
+    just_used = getattr(step.event, "copy", None)
+    for key in step.before.lru[move.source]:
+        if key == move.copy:
+            return
+        if key != just_used and key in state.lru[move.source] and _is_idle(state, key, move.source):
+            if state.copies[key].spec.slots <= state.copies[move.copy].spec.slots:
+                yield key
+
+
+@on_active_node()
+def check_new_copy_waits_for_its_tier(step: NodeStep) -> None:
+    """TIER-1: a new copy goes to another tier only if demotion cannot make space in its own."""
+    state = step.after
+    order = _find_next_order(step)
+    if order is None or step.config.tenant or state.flush_queue is not None:
+        return
+    copy = state.copies.get(order.copy)
+    if copy and copy.places and copy.places[0].instance.tier is not order.tier:
+        can_wait = _can_make_space(step, order.tier, copy)
+        require(not can_wait, "TIER-1", "{} does not wait for {}", copy.id, order.tier.name)
+
+
+def _find_next_order(step: NodeStep) -> orders.Reserve | orders.Fetch | None:
+    if queue := step.before.admission_queue:
+        return next(iter(queue.values())).order
+    is_new = (
+        type(step.order) in (orders.Reserve, orders.Fetch)
+        and step.order.copy not in step.before.copies
     )
-    if is_new and not (before.admission_queue or state.copies.keys() - before.copies):
-        headers = node.config.tiers[-1].header_slots * (len(state.lru[Tier.SSD]) + 1)
-        require(headers <= state.slots[Tier.SSD].free_slots, "CAP-1", f"{writes} overfill the disk")
-    is_only_cause = before.shortfall == state.shortfall and not before.surplus
-    is_only_cause &= all(key in before.copies for key in state.copies)
-    is_only_cause &= not (before.admission_queue or node.config.tiers[-1].header_slots)
-    for key in list(before.spares[Tier.SSD])[:1] if writes and is_only_cause else ():
-        old, new = before.copies[key], state.copies[key]
-        is_displaced = key not in state.spares[Tier.SSD] and find_tier(new) is find_tier(old)
-        is_busy = any(key == each for s in (before, state) for each, _ in s.guard_counts)
-        is_usable = {move.source for move in writes} == {find_tier(old)} and len(old.places) == 2
-        is_kept = state.flush_queue is not None or (is_usable and not state.recent_reads.get(key))
-        require(is_busy or not (is_displaced and is_kept), "TIER-1", f"{key} loses its spare")
+    return step.order if is_new else None
 
 
-def _check_prefetch(before: NodeState, node: Node, hint: orders.Prefetch, now: int) -> None:
-    """Check that a hint warms its leading copies, up to half of the space, and no others."""
-    state, tiers = node.state, node.config.tiers
-    space = _find_promotion_space(before, node)
-    orders_of_use = {tier: dict(lru) for tier, lru in before.lru.items()}
-    for copy in [before.copies[key] for key in hint.copies if key in before.copies]:
-        if space <= 0:
-            break
-        space -= 2 * copy.spec.slots
-        if (tier := find_tier(copy)) is None:
-            continue
-        orders_of_use[tier][copy.id] = orders_of_use[tier].pop(copy.id)
-        is_due = tier > tiers[0].tier and len(copy.places) == 1 and _has_room(node, tiers[0], copy)
-        is_due &= copy.spec.slots * 100 <= tiers[0].low_percent * tiers[0].slots
-        is_blocked = (
-            before.admission_queue or before.surplus or state.guards or not node.config.promote
-        )
-        if is_due and not is_blocked and _can_move(node, now) and copy.id == hint.copies[0]:
-            is_promoted = copy.id in state.moves or bool(before.promotions)
-            require(is_promoted, "TIER-1", f"{hint} does not promote {copy.id}")
-    for tier, expected in orders_of_use.items():
-        is_right = [k for k in state.lru[tier] if k in expected] == [
-            k for k in expected if k in state.lru[tier]
-        ]
-        require(is_right, "TIER-1", f"{hint} leaves the order {[*state.lru[tier]]}")
+def _can_make_space(step: NodeStep, tier: Tier, copy: Copy) -> bool:
+    state = step.after
+    is_cache = tier in state.slots and tier < max(state.slots) and tier not in state.lost_tiers
+    if not is_cache or not _is_small_enough(step.get_room(tier), copy):
+        return False
+    running = {op.copy for op in state.ops.values() if op.job in step.before.ops}
+    is_demoting = any(move.source is tier and move.copy in running for move in state.moves.values())
+    return is_demoting or (_can_start_move(step) and bool(_list_demotable(step, tier)))
 
 
-def _check_file_read(before: NodeState, node: Node, read: requests.Read, now: int) -> None:
-    """Check that a read promotes at its first block or never, and reserves space until its last."""
-    state, copy = node.state, before.copies.get(read.copy)
-    if copy is None or not _has_file(copy):
-        return
-    if not any(op.token == read.token and job not in before.ops for job, op in state.ops.items()):
-        return
-    is_promoted = len(state.copies[copy.id].places) > len(copy.places)
-    is_open = len(copy.spec.sizes) - 1 not in read.blocks
-    if is_promoted or not is_open:
-        is_right = state.split_reads.get(copy.id) == (copy.spec.slots if is_open else None)
-        require(is_right, "TIER-1", f"{read} leaves {state.split_reads}")
-    unfinished = sum(
-        slots
-        for key, slots in before.split_reads.items()
-        if key != copy.id and key in before.copies and len(before.copies[key].places) == 2
+@on_active_node()
+def check_promotion_is_allowed(step: NodeStep) -> None:
+    """TIER-1: a promotion needs `node.promote`, a faster tier, and a copy that has its slots."""
+    for move in step.started_moves:
+        require(step.config.promote or move.target > move.source, "TIER-1", "{} has no cause", move)
+    for key, (target, _) in step.after.promotions.items():
+        if key not in step.before.promotions:
+            source = find_tier(step.before.copies[key])
+            is_faster = source is not None and target < source
+            is_allowed = step.config.promote and key not in step.after.surplus
+            require(is_faster and is_allowed, "TIER-1", "{} cannot be promoted", key)
+
+
+def _could_be_promoted(step: NodeStep, key: CopyId) -> bool:
+    """Return whether a copy rests in a slower tier, although nothing hinders its promotion."""
+    state = step.after
+    fastest = step.config.tiers[0]
+    copy = state.copies.get(key)
+    if copy is None or len(copy.places) > 1 or find_tier(copy) in (None, fastest.tier):
+        return False
+    is_locked = any(guard.stay for guard in state.guards.values())
+    if is_locked or step.before.admission_queue or step.before.surplus or not step.config.promote:
+        return False
+    return (
+        _can_start_move(step) and _has_room(step, fastest, copy) and _is_small_enough(fastest, copy)
     )
-    if unfinished and 0 in read.blocks and len(copy.places) == 1:
-        room, fits = (
-            node.config.tiers[0],
-            2 * (unfinished + copy.spec.slots) <= _find_promotion_space(before, node),
+
+
+@on_active_node(requests.Read)
+def check_read_promotes_file(step: NodeStep) -> None:
+    """TIER-1: a client's read from the start of a file promotes it, if no other is under way."""
+    read = step.event
+    if read.patient or 0 not in read.blocks or step.after.moves or step.after.split_reads:
+        return
+    if any(load.instance.tier is Tier.SSD for load in step.list_io(effects.LoadBlocks)):
+        require(
+            not _could_be_promoted(step, read.copy),
+            "TIER-1",
+            "a read does not promote {}",
+            read.copy,
         )
-        is_right = (
-            is_promoted >= _can_promote(before, node, room, copy, now) if fits else not is_promoted
+
+
+@on_active_node(events.BlocksLoaded)
+def check_read_promotes_from_slower_memory(step: NodeStep) -> None:
+    """TIER-1: a client's read from slower memory promotes its copy, or queues it for that."""
+    before, after = step.before, step.after
+    op = step.op
+    if op and op.tier < Tier.SSD and after.reads != before.reads and not before.promotions:
+        is_left = _could_be_promoted(step, op.copy) and op.copy not in after.promotions
+        require(not is_left or after.guards, "TIER-1", "a read does not promote {}", op.copy)
+
+
+@on_active_node(orders.Prefetch)
+def check_prefetch_promotes_first_copy(step: NodeStep) -> None:
+    """TIER-1: a prefetch promotes at least its first copy, if there is space."""
+    if step.event.copies and not (step.before.promotions or step.after.guards):
+        first, *_ = step.event.copies
+        require(
+            not _could_be_promoted(step, first), "TIER-1", "a prefetch does not promote {}", first
         )
-        require(is_right, "TIER-1", "unfinished reads do not get half of the memory")
-    is_right = copy.id not in state.promotions and is_promoted <= (0 in read.blocks)
-    require(is_right, "TIER-1", f"{read} makes the node read the file twice")
+
+
+def _list_client_reads(step: NodeStep) -> list[tuple[CopyId, int]]:
+    """Return each copy that clients have used, with the number of reads that began."""
+    if type(step.event) is requests.HaveRead:
+        return [(key, count) for key, count in step.event.reads if key in step.before.copies]
+    op = step.op
+    if op and op.kind is OpKind.LOAD and not op.low_priority and step.list_replies(requests.Blocks):
+        return [(op.copy, int(0 in op.blocks))]
+    return []
+
+
+@on_active_node(events.BlocksLoaded, requests.HaveRead)
+def check_read_makes_copy_warmest(step: NodeStep) -> None:
+    """TIER-1: the copy that a client has read last is the last to be demoted from its tier."""
+    reads = _list_client_reads(step)
+    if not reads:
+        return
+    key, _ = reads[-1]
+    tiers = [step.op.tier] if step.op else list(step.after.lru)
+    for tier in tiers:
+        coldest_first = [each for each in step.after.lru[tier] if each in step.before.lru[tier]]
+        require(key not in coldest_first[:-1], "TIER-1", "a read leaves its copy cold")
+
+
+@on_active_node()
+def check_reads_are_kept_for_heartbeat(step: NodeStep) -> None:
+    """TTL-1: up to its limit, a node notes exactly its clients' reads, which count as uses."""
+    state = step.after
+    require(state.shared_reads.keys() <= state.reads.keys(), "TTL-1", "a read count leaks")
+    if step.list_sent(reports.Heartbeat):
+        return
+    counts = dict(step.before.reads)
+    for key, count in _list_client_reads(step):
+        counts[key] = counts.pop(key, 0) + count
+    latest = list(counts.items())[-step.config.reads_told_max :]
+    require(
+        list(state.reads.items()) == latest,
+        "TTL-1",
+        "the reads {} are noted as {}",
+        latest,
+        state.reads,
+    )

@@ -1,252 +1,237 @@
-"""A node's link to the directory: its registration, heartbeats and inventories."""
+"""The rules about a node's registration: fencing, notices, and when it contacts the directory."""
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Any
-
 from pinfold.core import events, orders, reports
-from pinfold.core.ids import Tier
-from pinfold.core.node import Node
-from pinfold.core.node.state import NodeState
-from pinfold.core.reports import Condition
-from pinfold.verify.promises.node_tiers import find_tier
-from pinfold.verify.promises.step import require
+from pinfold.core.node.state import DirectoryLink
+from pinfold.verify.promises.node_step import (
+    NodeStep,
+    on_active_node,
+    on_node_protocol,
+    on_node_step,
+)
+from pinfold.verify.promises.records import SpaceRequest, list_wrong_fields
+from pinfold.verify.promises.rules import require
+
+IDENTITY = ("registered", "incarnation", "over", "cluster")
+"""The fields of a node's link that only the directory's notices change."""
+NOTICES = (
+    orders.Registered,
+    orders.RegisterAgain,
+    orders.FencedOff,
+    orders.OtherCluster,
+    orders.NameTaken,
+)
 
 
-def check_report(before: NodeState, node: Node, message: Any, is_tick: bool) -> None:
-    """ORDER-1: registrations, heartbeats and inventories describe the node as it is."""
-    state, config, link = node.state, node.config, node.state.links[0]
-    stamp = {
-        "node": config.name,
-        "boot": node.boot,
-        "incarnation": link.incarnation,
-        "term": link.term,
-    }
-    names = "address", "capacity", "stores", "group_slots", "copies_max", "host"
-    expected = stamp | {name: getattr(config, name) for name in names}
-    expected |= {"over": link.over, "cluster": link.cluster}
-    if type(message) is reports.Heartbeat:
-        expected |= {"number": link.number, "last": False}
-        repeated = [
-            fact
-            for fact in before.unacked_facts.values()
-            if state.unacked_facts.get(fact.copy) is fact
-        ]
-        require(
-            all(fact in message.facts for fact in repeated), "ORDER-1", "a report is not repeated"
-        )
-        shared = [before.shared_reads.get(copy, 0) for copy, _ in message.reads]
-        is_right = (
-            dict(message.reads).keys() >= before.reads.keys() - state.reads
-            or config.reads_told_max == 1
-        )
-        is_right &= (
-            not state.reads
-            and not state.shared_reads
-            and list(message.shared or [0] * len(shared)) == shared
-        )
-        require(is_right, "TTL-1", f"a heartbeat misreports the reads {before.reads}")
-        overdue: list[Any] = [*state.guards.values(), *state.ops.values()]
-        overdue = [
-            each
-            for each in overdue
-            if each.since <= link.heartbeat_at - config.heartbeat_ms - config.guard_stuck_ms
-        ]
-        lines = (
-            len(overdue)
-            + len(state.release_retries)
-            + sum(type(key) is Tier for key in state.unreadable_since)
-        )
-        require(
-            len(message.stuck) == min(lines, config.stuck_max),
-            "QUERY-2",
-            f"{message.stuck} are not {lines}",
-        )
-        ages = [link.heartbeat_at - config.heartbeat_ms - each.since for each in overdue]
-        for each, age in zip(overdue, ages, strict=True) if lines <= config.stuck_max else ():
-            is_named = any(f" {each.copy} " in n and f" {age} ms" in n for n in message.stuck)
-            require(is_named, "QUERY-2", f"{message.stuck} omit {each}")
-        owners = {each.owner for each in state.guards.values() if each.owner.startswith("peer:")}
-        require(
-            {f"peer:{name}/{at}" for name, at in message.peers} == owners,
-            "USE-1",
-            "a peer is omitted",
-        )
-    wrong = [name for name, value in expected.items() if getattr(message, name, value) != value]
-    require(not wrong, "ORDER-1", "{} has the wrong {}", message, wrong)
-    total = sum(room.slots for room in config.tiers)
-    for fill, room in zip(getattr(message, "tiers", ()), config.tiers, strict=False):
-        pool, is_lost = state.slots[room.tier], room.tier in state.lost_tiers
-        short = -(
-            -(room.slots if is_lost else state.shortfall.get(room.tier, 0))
-            * config.capacity
-            // total
-        )
-        is_overfull = room.tier is next(iter(state.surplus.values()), None)
-        overhead = (
-            room.header_slots * len(state.lru[room.tier])
-            + max(0, config.capacity - room.slots) * is_overfull
-        )
-        usage = reports.TierFill(
-            room.tier, room.slots, pool.used, pool.quarantined, short, overhead
-        )
-        # A tick sends its heartbeat before the work that it starts.
-        is_early = (before.slots, before.shortfall, before.surplus) != (
-            state.slots,
-            state.shortfall,
-            state.surplus,
-        )
-        require(
-            fill == usage or (is_early and fill.tier is room.tier and is_tick),
-            "CAP-1",
-            f"{fill} is not {usage}",
-        )
-    if type(message) is reports.Inventory:
-        for entry in message.entries:
-            _check_entry(node, entry)
-        keys = [entry.copy for entry in message.entries]
-        is_bounded = (
-            message.page or len(keys) <= config.inventory_part or message.part + 1 == message.parts
-        )
-        require(
-            is_bounded and 0 <= message.part < message.parts, "INV-1", f"{message} is misnumbered"
-        )
-        if message.parts == 1 and not message.page:
-            own = [key for key, copy in sorted(state.copies.items()) if not copy.store]
-            is_whole = [
-                entry.copy for entry in message.entries
-            ] == own and message.number == link.number
-            require(is_whole, "INV-1", f"an inventory does not list {own}")
+@on_node_step(orders.Order)
+def check_stale_order_is_ignored(step: NodeStep) -> None:
+    """FENCE-1: an order with a stale term, incarnation or number has no effect."""
+    order = step.event
+    link = step.before.links[order.shard]
+    is_new = (order.term, order.number) > (link.term, link.number)
+    if step.before.fenced or order.incarnation != link.incarnation or not is_new:
+        has_output = step.ready.send or step.ready.transfer
+        is_ignored = step.after.copies == step.before.copies and not has_output
+        require(is_ignored, "FENCE-1", "a stale order took effect")
 
 
-def _check_entry(node: Node, entry: reports.InventoryEntry) -> None:
-    copy = node.state.copies[entry.copy]
-    slots = sum(count for place in copy.places for _, count in place.slots)
-    is_right = (entry.condition, entry.slots) == (copy.condition, slots) and entry.spec in (
-        None,
-        copy.spec,
-    )
-    if copy.condition is Condition.VERIFIED:
-        is_right &= (entry.manifest, entry.tier) == (copy.manifest, find_tier(copy))
-    require(is_right, "INV-1", f"{entry} does not describe {copy}")
+@on_node_protocol()
+def check_fenced_node_is_silent(step: NodeStep) -> None:
+    """FENCE-1: a node that is fenced off sends nothing, and asks for no tick."""
+    if step.after.fenced:
+        is_silent = not step.ready.send and step.ready.alarm is None
+        require(is_silent, "FENCE-1", "a fenced node stays active")
 
 
-def check_link(before: NodeState, node: Node, event: Any, sent: list[Any], now: int) -> None:
-    """TIME-1: a node registers, renews its lease and sends inventories when it should."""
-    config, old, link = node.config, before.links[0], node.state.links[0]
-    kinds = Counter(map(type, sent))
-    is_tick, is_new = (
-        type(event) is events.Tick,
-        (link.term, link.incarnation) != (old.term, old.incarnation),
-    )
-    if kinds[reports.Register]:
-        tries = 0 if not is_tick else old.register_tries
-        due = now + min(config.register_ms * 2 ** min(tries, 20), config.register_ms_max)
-        is_right = (link.register_at, link.register_tries) == (due, tries + 1)
-        require(
-            is_right and not link.registered,
-            "TIME-1",
-            "a registration is retried at the wrong time",
-        )
-    elif is_tick or old.registered:
-        require(link.registered or (is_tick and now < old.register_at), "TIME-1", "no registration")
-    if not link.registered:
-        require(
-            not kinds[reports.Heartbeat] + kinds[reports.Inventory] or type(event) is orders.Order,
-            "FENCE-1",
-            "unregistered",
-        )
-        return
-    has_changed = any(
-        pool.quarantined != before.slots[tier].quarantined
-        for tier, pool in node.state.slots.items()
-    )
-    has_changed |= (before.shortfall, before.lost_tiers) != (
-        node.state.shortfall,
-        node.state.lost_tiers,
-    )
-    has_changed |= node.state.eviction_request[0] > before.eviction_request[0]
-    is_due = (is_tick and old.heartbeat_at <= now) or has_changed
-    may_be_due = is_due or before.surplus or type(event) is events.QuarantineLifted
-    require(
-        is_due <= bool(kinds[reports.Heartbeat]) <= bool(may_be_due),
-        "TIME-1",
-        "a heartbeat is off schedule",
-    )
-    if kinds[reports.Heartbeat] or not old.registered:
-        require(
-            link.heartbeat_at == now + config.heartbeat_ms, "TIME-1", "a wrong heartbeat interval"
-        )
-    is_asked = (
-        type(event) is orders.HeartbeatSeen
-        and event.inventory
-        and not old.sending
-        and (event.incarnation, event.term) == (link.incarnation, link.term)
-    )
-    is_asked = is_asked or (
-        type(getattr(event, "body", None)) is orders.Identify and link.number != old.number
-    )
-    is_asked = is_asked or (
-        isinstance(event, events.InstanceFound | events.InstanceUnread)
-        and before.copies != node.state.copies
-    )
-    is_due = is_new or not old.registered or is_asked or (is_tick and old.inventory_at <= now)
-    may_be_due = is_due or type(event) is events.InstanceFound
-    require(
-        bool(is_due) <= bool(kinds[reports.Inventory]) <= bool(may_be_due),
-        "TIME-1",
-        "an inventory is off schedule",
-    )
-    if link.sending and kinds[reports.Inventory]:
-        require(now < link.inventory_at < now + 100, "TIME-1", "an inventory stalls between parts")
-    elif kinds[reports.Inventory]:
-        require(
-            link.inventory_at == now + config.inventory_ms, "TIME-1", "a wrong inventory interval"
-        )
+@on_node_protocol()
+def check_node_stops_only_if_replaced(step: NodeStep) -> None:
+    """FENCE-1: a node stops exactly if another process has its name, or its cluster has changed."""
+    if not step.before.fenced:
+        require(step.after.fenced == _must_stop(step), "FENCE-1", "{} is misread", step.event)
 
 
-def check_notice(before: NodeState, node: Node, event: Any, now: int) -> None:
-    """FENCE-1: a node follows the directory's current notices about its name, and no others."""
-    old, link, config = before.links[0], node.state.links[0], node.config
-    is_mine = (getattr(event, "node", ""), getattr(event, "boot", "")) == (config.name, node.boot)
-    is_fenced, names = before.fenced, ("registered", "incarnation", "over", "cluster")
-    expected = {name: getattr(old, name) for name in names}
-    match event:
-        case _ if before.fenced:
-            return
-        case orders.Registered() if (
-            is_mine and event.incarnation >= old.incarnation and event.term >= old.term
-        ):
-            expected |= {"registered": True, "incarnation": event.incarnation, "term": event.term}
-        case orders.FencedOff() if event.incarnation == old.incarnation and event.boot != node.boot:
-            is_fenced = True
-        case orders.RegisterAgain() | orders.FencedOff() if (
-            event.incarnation == old.incarnation and event.term >= old.term
-        ):
-            expected["registered"] = False
-        case orders.HeartbeatSeen() if event.incarnation == old.incarnation:
-            expected["term"] = max(old.term, event.term)
-        case orders.OtherCluster() if (
-            is_mine and not old.registered and event.cluster != old.cluster
-        ):
-            is_fenced = old.cluster != ""
-            expected["cluster"] = old.cluster or event.cluster
-        case orders.NameTaken() if (
-            is_mine
-            and not old.registered
-            and event.incarnation >= max(old.over, old.incarnation + 1)
-        ):
-            is_same = event.incarnation == old.over
-            is_fenced = bool(old.incarnation) or (
-                is_same and 0 < old.holder_alive_ms <= event.heard_ms
+def _must_stop(step: NodeStep) -> bool:
+    link = step.old_link
+    if type(step.event) not in NOTICES:
+        return False
+    match notice := step.event:
+        case orders.FencedOff():
+            return notice.incarnation == link.incarnation and notice.boot != step.boot
+        case orders.OtherCluster() if _is_current_notice(step):
+            return link.cluster != ""
+        case orders.NameTaken() if _is_current_notice(step):
+            has_renewed = (
+                notice.incarnation == link.over and 0 < link.holder_alive_ms <= notice.heard_ms
             )
-            if is_same and not is_fenced:
-                expected["register_at"] = now + event.left_ms + config.register_ms
-            elif not is_fenced:
-                expected |= {
-                    "over": event.incarnation,
-                    "holder_alive_ms": event.heard_ms + event.lease_ms,
-                }
-    wrong = [name for name, value in expected.items() if getattr(link, name) != value]
-    require(not wrong and node.state.fenced == is_fenced, "FENCE-1", "{} leaves {}", event, link)
+            return link.incarnation != 0 or has_renewed
+    return False
+
+
+def _is_current_notice(step: NodeStep) -> bool:
+    link = step.old_link
+    match notice := step.event:
+        case orders.RegisterAgain() | orders.FencedOff():
+            return notice.incarnation == link.incarnation and notice.term >= link.term
+        case _ if (notice.node, notice.boot) != (step.config.name, step.boot):
+            return False
+        case orders.Registered():
+            return notice.incarnation >= link.incarnation and notice.term >= link.term
+        case orders.OtherCluster():
+            return not link.registered and notice.cluster != link.cluster
+    return not link.registered and notice.incarnation >= max(link.over, link.incarnation + 1)
+
+
+@on_active_node()
+def check_node_follows_current_notices(step: NodeStep) -> None:
+    """FENCE-1: a node's registration changes exactly as a current notice to this process says."""
+    is_notice = type(step.event) in NOTICES and _is_current_notice(step)
+    if is_notice or step.link is not step.old_link:
+        expected = {name: getattr(step.old_link, name) for name in IDENTITY}
+        if is_notice:
+            expected |= _read_notice(step.event, step.old_link)
+        wrong = list_wrong_fields(step.link, **expected)
+        require(not wrong, "FENCE-1", "after {}, {}", step.event, wrong)
+
+
+def _read_notice(notice: object, link: DirectoryLink) -> dict[str, object]:
+    match notice:
+        case orders.Registered():
+            return {"registered": True, "incarnation": notice.incarnation, "term": notice.term}
+        case orders.OtherCluster():
+            return {"cluster": notice.cluster}
+        case orders.NameTaken() if notice.incarnation != link.over:
+            return {
+                "over": notice.incarnation,
+                "holder_alive_ms": notice.heard_ms + notice.lease_ms,
+            }
+    return {"registered": False}
+
+
+@on_active_node(orders.NameTaken)
+def check_node_waits_for_holder_of_name(step: NodeStep) -> None:
+    """FENCE-1: a node whose name stays taken tries again only after the holder's lease."""
+    notice = step.event
+    if _is_current_notice(step) and notice.incarnation == step.old_link.over:
+        require(
+            step.link.register_at >= step.now + notice.left_ms, "FENCE-1", "a retry is too early"
+        )
+
+
+@on_active_node(orders.HeartbeatSeen)
+def check_node_learns_new_term(step: NodeStep) -> None:
+    """FENCE-1: the response to a heartbeat raises the node's term to the directory's."""
+    if step.event.incarnation == step.old_link.incarnation:
+        term = max(step.old_link.term, step.event.term)
+        require(step.link.term == term, "FENCE-1", "{} leaves {}", step.event, step.link)
+
+
+@on_active_node(reports.Heartbeat, reports.Inventory)
+def check_unregistered_node_renews_nothing(step: NodeStep) -> None:
+    """FENCE-1: an unregistered node sends no heartbeat or inventory, unless an order asks it to."""
+    is_allowed = step.link.registered or type(step.event) is orders.Order
+    require(is_allowed, "FENCE-1", "an unregistered node reports")
+
+
+@on_active_node()
+def check_node_registers_when_due(step: NodeStep) -> None:
+    """TIME-1: a node registers as soon as it loses its registration, and when a retry is due."""
+    old = step.old_link
+    if step.link.registered:
+        require(not step.list_sent(reports.Register), "TIME-1", "a node registers twice")
+    elif old.registered or (step.is_tick and old.register_at <= step.now):
+        require(step.list_sent(reports.Register), "TIME-1", "no registration")
+
+
+@on_active_node(reports.Register)
+def check_registration_will_be_retried(step: NodeStep) -> None:
+    """TIME-1: a registration is retried after a pause within the configured range."""
+    longest_ms = step.config.register_ms_max
+    shortest_ms = min(step.config.register_ms, longest_ms)
+    pause_ms = step.link.register_at - step.now
+    require(shortest_ms <= pause_ms <= longest_ms, "TIME-1", "a registration waits {} ms", pause_ms)
+
+
+@on_active_node()
+def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
+    """TIME-1: a heartbeat is sent at its interval, and at once with news about the node's space."""
+    if not step.link.registered:
+        return
+    is_sent = bool(step.list_sent(reports.Heartbeat))
+    if (step.is_tick and step.old_link.heartbeat_at <= step.now) or _has_news_about_space(step):
+        require(is_sent, "TIME-1", "a heartbeat is missing")
+    elif is_sent:
+        may_have_grown = step.before.surplus or type(step.event) is events.QuarantineLifted
+        require(may_have_grown, "TIME-1", "a heartbeat is early")
+    if is_sent or not step.old_link.registered:
+        due = step.now + step.config.heartbeat_ms
+        require(step.link.heartbeat_at == due, "TIME-1", "a wrong heartbeat interval")
+
+
+def _has_news_about_space(step: NodeStep) -> bool:
+    before, after = step.before, step.after
+    return (
+        before.shortfall != after.shortfall
+        or before.lost_tiers != after.lost_tiers
+        or SpaceRequest(*after.eviction_request).id > SpaceRequest(*before.eviction_request).id
+        or any(
+            pool.quarantined != before.slots[tier].quarantined for tier, pool in after.slots.items()
+        )
+    )
+
+
+@on_active_node()
+def check_inventory_is_on_schedule(step: NodeStep) -> None:
+    """TIME-1: an inventory is sent periodically, in a new term, on request and for late files."""
+    if not step.link.registered:
+        return
+    is_sent = bool(step.list_sent(reports.Inventory))
+    if _is_inventory_due(step):
+        require(is_sent, "TIME-1", "an inventory is missing")
+    elif is_sent:
+        require(type(step.event) is events.InstanceFound, "TIME-1", "an inventory is early")
+
+
+def _is_inventory_due(step: NodeStep) -> bool:
+    old = step.old_link
+    stamp = step.link.term, step.link.incarnation
+    if not old.registered or (old.term, old.incarnation) != stamp:
+        return True
+    match event := step.event:
+        case events.Tick():
+            return old.inventory_at <= step.now
+        case orders.HeartbeatSeen():
+            return event.inventory and not old.sending and (event.term, event.incarnation) == stamp
+        case events.InstanceFound() | events.InstanceUnread():
+            return step.before.copies != step.after.copies
+    return type(step.order) is orders.Identify
+
+
+@on_active_node(reports.Inventory)
+def check_next_inventory_is_scheduled(step: NodeStep) -> None:
+    """TIME-1: the next inventory follows after the interval, and the next part of one sooner."""
+    if not step.link.registered:
+        return
+    pause_ms = step.link.inventory_at - step.now
+    if step.link.sending:
+        require(
+            0 < pause_ms < step.config.inventory_ms, "TIME-1", "an inventory stalls between parts"
+        )
+    else:
+        require(pause_ms == step.config.inventory_ms, "TIME-1", "a wrong inventory interval")
+
+
+@on_active_node()
+def check_alarm_is_earliest_timer(step: NodeStep) -> None:
+    """TIME-1: a node asks for a tick exactly when its next timer is due."""
+    state = step.after
+    link = step.link
+    timers = [link.heartbeat_at, link.inventory_at] if link.registered else [link.register_at]
+    for job in state.jobs.values():
+        timers += filter(None, (job.deadline, job.retry_at))
+    timers += [retry.at for retry in state.release_retries.values() if retry.at]
+    if state.scrub_queue or state.scrub_passes:
+        timers.append(state.scrub_read_at)
+    elif state.scrub_at:
+        timers.append(state.scrub_at)
+    require(step.ready.alarm == min(timers), "TIME-1", "the alarm is {}", step.ready.alarm)

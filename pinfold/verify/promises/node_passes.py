@@ -1,142 +1,131 @@
-"""A node's work that spans steps omits no copy: inventories, scrubs and the shutdown flush."""
+"""The rules that a node's inventories and scrubs, which span several steps, omit no copy."""
 
 from __future__ import annotations
 
-from typing import Any
+from math import ceil
 
-from pinfold.core import events, reports
-from pinfold.core.ids import NO_COPY, Tier
-from pinfold.core.node import Node, tiering
-from pinfold.core.node.state import NodeState, OpKind, Stage
-from pinfold.core.node.tiering import is_flush_complete
-from pinfold.verify.promises.step import require
-
-
-def check_passes(before: NodeState, node: Node, event: Any, sent: list[Any], now: int) -> None:
-    state = node.state
-    if parts := [each for each in sent if type(each) is reports.Inventory and not each.page]:
-        _check_inventory_parts(before, node, event, parts)
-    if type(event) is events.Tick and node.config.scrub_ms:
-        _check_scrub_pass(before, state, now)
-    if state.flush_queue is not None:
-        _check_flush(before, state)
-        _check_eviction_requests(before, node, event, sent, now)
-    for key, tier in before.surplus.items():
-        if key in state.lru[tier] and key not in state.surplus:
-            require(state.copies[key].places[0].slots, "CAP-1", f"the file of {key} is not counted")
-    for key, tier in list(state.surplus.items())[:1]:
-        is_waiting = (
-            key in state.lru[tier] and state.copies[key].spec.slots > state.slots[tier].free_slots
-        )
-        require(is_waiting, "CAP-1", f"{key} withholds capacity for nothing")
+from pinfold.core import effects, events, reports
+from pinfold.core.ids import CopyId, Tier
+from pinfold.core.node.state import NodeState, OpKind
+from pinfold.verify.promises.node_step import (
+    NodeStep,
+    is_verified,
+    list_local_copies,
+    on_active_node,
+)
+from pinfold.verify.promises.records import list_differing_fields, list_wrong_fields
+from pinfold.verify.promises.rules import require
 
 
-def _check_inventory_parts(
-    before: NodeState, node: Node, event: Any, parts: list[reports.Inventory]
-) -> None:
-    """INV-1: the parts of an inventory follow each other, and together list every copy once."""
-    old, link, size = before.links[0], node.state.links[0], node.config.inventory_part
-    keys = sorted(key for key, copy in node.state.copies.items() if not copy.store)
-    first, stamp = 0, (old.snapshot + 1, link.number, max(1, -(-len(keys) // size)))
-    if old.sending and type(event) is events.Tick:
-        message, (after, last) = old.sending.message, old.sending.remaining
-        first, stamp = message.part, (message.snapshot, message.number, message.parts)
-        keys = [key for key in keys if after < key <= last]
-    after, last = link.sending.remaining if link.sending else (NO_COPY, NO_COPY)
-    listed = [entry.copy for part in parts for entry in part.entries]
-    is_right = listed + [key for key in keys if after < key <= last] == keys
-    for at, part in enumerate(parts, first):
-        is_right &= (part.part, part.snapshot, part.number, part.parts) == (at, *stamp)
-    following = link.sending.message.part if link.sending else stamp[2]
-    is_right &= (following, link.snapshot) == (first + len(parts), stamp[0])
-    require(is_right, "INV-1", "an inventory skips or repeats a part or a copy")
+def _list_parts(step: NodeStep) -> list[reports.Inventory]:
+    return [each for each in step.list_sent(reports.Inventory) if not each.page]
 
 
-def _check_scrub_pass(before: NodeState, after: NodeState, now: int) -> None:
-    """BYTES-1: once a scrub is due, each file stays scheduled until it is read."""
-
-    def is_scheduled(state: NodeState, key: Any) -> bool:
-        first, last = state.scrub_passes.get(0, (NO_COPY, NO_COPY))
-        return bool(state.scrub_queue.get(key) or first < key <= last)
-
-    is_due = 0 < before.scrub_at <= now and not before.scrub_passes
-    read = [op.copy for op in after.ops.values() if op.kind is OpKind.LOAD and not op.client]
-    for key in before.lru.get(Tier.SSD, ()) if Tier.SSD in before.spares else ():
-        is_owed, stays = is_due or is_scheduled(before, key), is_scheduled(after, key)
-        require(key in read or is_owed == stays, "BYTES-1", "a scrub skips or repeats a file")
+def _is_within(key: CopyId, remaining: tuple[CopyId, CopyId]) -> bool:
+    after, last = remaining
+    return after < key <= last
 
 
-def _check_flush(before: NodeState, after: NodeState) -> None:
-    """FLUSH-1: a flush keeps a copy queued while space may be freed, and ends after its writes."""
-    queue, kinds = (
-        after.flush_queue or [],
-        {
-            op.kind
-            for job, op in after.ops.items()
-            if job in before.ops or not before.admission_queue
-        },
-    )
-    is_writing = any(
-        op.kind is OpKind.CLONE and op.copy in after.moves for op in after.ops.values()
-    )
-    require(
-        is_flush_complete(after) != bool(queue or is_writing),
-        "FLUSH-1",
-        "a flush ends at the wrong time",
-    )
-    for tier, order in before.lru.items():
-        owed = [
-            key
-            for key in order
-            if key in after.lru[tier] and tier not in after.spares
-            if before.flush_queue is None or key in before.flush_queue
-            if not any(
-                p.instance.tier in after.spares and p.stage < Stage.RETIRING
-                for s in (before, after)
-                for p in s.copies[key].places
-            )
-        ]
-        if kinds & {OpKind.CLONE, OpKind.RELEASE}:
-            require({*owed} <= {*queue}, "FLUSH-1", "a flush gives up a copy that may yet fit")
-
-
-def _check_eviction_requests(
-    before: NodeState, node: Node, event: Any, sent: list[Any], now: int
-) -> None:
-    """FLUSH-1: a flush asks for the space that it lacks, and for no more, until it is refused."""
-    after, disk, asked = node.state, node.config.tiers[-1], before.eviction_request[0]
-    if after.fenced:
+@on_active_node(reports.Inventory)
+def check_inventory_lists_each_copy_once(step: NodeStep) -> None:
+    """INV-1: each copy that an inventory still owes is listed now, or is left for a later part."""
+    parts = _list_parts(step)
+    if not parts:
         return
-    answer, is_late = (
-        getattr(event, "evicted", (0, 0, 0)),
-        asked and before.eviction_deadline <= now,
-    )
-    if asked and asked != after.eviction_request[0]:
-        is_granted = answer[0] == asked and answer[1] > 0 and answer[2] <= before.links[0].number
-        require(answer[0] == asked or is_late, "FLUSH-1", "a flush does not wait for its eviction")
-        require(after.may_request_eviction == is_granted, "FLUSH-1", "{} is misread", event)
-    elif type(event) is events.Tick:
-        require(not is_late, "FLUSH-1", "a flush waits for the directory without a limit")
-    usable = disk.slots - after.shortfall.get(disk.tier, 0)
-    sizes = {key: copy.spec.slots + disk.header_slots for key, copy in after.copies.items()}
-    unsaved = [
-        key
-        for key, copy in after.copies.items()
-        if [(p.stage, p.instance.tier < Tier.SSD) for p in copy.places] == [(Stage.VERIFIED, True)]
-        if sizes[key] <= usable and not disk.slab and disk.tier not in after.lost_tiers
-    ]
-    requests = [m.evict for m in sent if type(m) is reports.Heartbeat and m.evict[0] > asked]
-    for _, slots in requests:
-        taken = after.slots[disk.tier].quarantined + disk.header_slots * len(after.moves)
-        for key, copy in after.copies.items():
-            taken += sizes[key] * (
-                key in unsaved or any(p.instance.tier is disk.tier for p in copy.places)
+    owed = list_local_copies(step.after)
+    if step.old_link.sending and step.is_tick:
+        owed = [key for key in owed if _is_within(key, step.old_link.sending.remaining)]
+    covered = [entry.copy for part in parts for entry in part.entries]
+    if step.link.sending:
+        covered += [key for key in owed if _is_within(key, step.link.sending.remaining)]
+    require(covered == owed, "INV-1", "an inventory skips or repeats a copy")
+
+
+@on_active_node(reports.Inventory)
+def check_inventory_parts_follow_each_other(step: NodeStep) -> None:
+    """INV-1: parts are numbered without a gap, and all name the last order before the first."""
+    parts = _list_parts(step)
+    if not parts:
+        return
+    old = step.old_link
+    if old.sending and step.is_tick:
+        first = old.sending.message
+    else:
+        first = parts[0]
+        count = max(1, ceil(len(list_local_copies(step.after)) / step.config.inventory_part))
+        wrong = list_wrong_fields(
+            first, part=0, parts=count, snapshot=old.snapshot + 1, number=step.link.number
+        )
+        require(not wrong, "INV-1", "an inventory starts wrongly: {}", wrong)
+    for number, part in enumerate(parts, first.part):
+        wrong = list_differing_fields(part, first, ("snapshot", "number", "parts"))
+        require(part.part == number and not wrong, "INV-1", "{} is not part {}", part, number)
+    following = step.link.sending.message.part if step.link.sending else first.parts
+    require(following == first.part + len(parts), "INV-1", "an inventory skips or repeats a part")
+    require(step.link.snapshot == first.snapshot, "INV-1", "two inventories would share a number")
+
+
+@on_active_node(events.Tick)
+def check_scrub_timers_run(step: NodeStep) -> None:
+    """TIME-1: a scrub that is due schedules the next, and a tick leaves none of it overdue."""
+    state = step.after
+    if state.scrub_queue or state.scrub_passes:
+        require(state.scrub_read_at > step.now, "TIME-1", "a scrub's read is overdue")
+    if step.config.scrub_ms and step.before.scrub_at <= step.now:
+        require(state.scrub_at == step.now + step.config.scrub_ms, "TIME-1", "a scrub is skipped")
+
+
+@on_active_node(events.Tick)
+def check_scrub_reads_each_file_once(step: NodeStep) -> None:
+    """BYTES-1: once a scrub is due, each file stays scheduled until it is read."""
+    before = step.before
+    if not step.config.scrub_ms or Tier.SSD not in before.spares:
+        return
+    is_starting = 0 < before.scrub_at <= step.now and not before.scrub_passes
+    reading = _list_scrubbed_copies(step.after)
+    for key in before.lru[Tier.SSD]:
+        if key not in reading:
+            is_owed = is_starting or _is_scheduled(before, key)
+            require(
+                _is_scheduled(step.after, key) == is_owed,
+                "BYTES-1",
+                "a scrub skips or repeats {}",
+                key,
             )
-        is_needed = unsaved and 0 < slots <= taken - usable and not after.release_retries
-        require(is_needed, "FLUSH-1", f"a flush has {slots} slots evicted that it cannot use")
-    can_ask = after.may_request_eviction and after.links[0].registered and not after.release_retries
-    if can_ask and not after.flush_queue:
-        queue = list(before.copies) if before.flush_queue is None else before.flush_queue
-        owed = [key for key in queue if key in unsaved and len(before.copies[key].places) == 1]
-        is_scanned = len(queue) <= tiering.MOVE_CANDIDATES_MAX
-        require(not (owed and is_scanned), "FLUSH-1", f"{owed} are lost without an eviction")
+
+
+def _is_scheduled(state: NodeState, key: CopyId) -> bool:
+    is_ahead = any(_is_within(key, remaining) for remaining in state.scrub_passes.values())
+    return is_ahead or state.scrub_queue.get(key, False)
+
+
+def _list_scrubbed_copies(state: NodeState) -> list[CopyId]:
+    return [op.copy for op in state.ops.values() if op.kind is OpKind.LOAD and not op.client]
+
+
+@on_active_node(events.Tick)
+def check_scrub_keeps_its_pace(step: NodeStep) -> None:
+    """TIME-1: a scrub reads one file at a time, with the configured pause."""
+    if step.list_io(effects.LoadBlocks):
+        require(_may_scrub(step), "TIME-1", "a scrub reads too fast")
+        due = step.now + step.config.read_back_ms
+        require(step.after.scrub_read_at == due, "TIME-1", "a scrub has the wrong pause")
+
+
+@on_active_node(events.Tick)
+def check_scrub_verifies_whole_file(step: NodeStep) -> None:
+    """BYTES-1: a scrub hashes all of the next queued file, unless a read has made that needless."""
+    if not (step.before.scrub_queue and _may_scrub(step)):
+        return
+    key, is_required = next(iter(step.before.scrub_queue.items()))
+    copy = step.before.copies.get(key)
+    if copy and is_verified(copy) and (is_required or not copy.checksums):
+        loads = step.list_io(effects.LoadBlocks)
+        require([load.instance.copy for load in loads] == [key], "BYTES-1", "a scrub skips {}", key)
+        (load,) = loads
+        is_whole = len(load.blocks) == len(copy.spec.sizes)
+        require(is_whole and not load.unverified, "BYTES-1", "a scrub starts {}", load)
+
+
+def _may_scrub(step: NodeStep) -> bool:
+    return step.before.scrub_read_at <= step.now and not _list_scrubbed_copies(step.before)

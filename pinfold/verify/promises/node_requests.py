@@ -1,18 +1,21 @@
-"""A node gives each request one response, refuses only with a cause, and counts its reads."""
+"""The rules that a node gives each request one response, and that the response is true."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
 from typing import Any
 
-from pinfold.core import events, requests
-from pinfold.core.effects import Ready
-from pinfold.core.ids import NO_COPY, Reason, manifest_hash
-from pinfold.core.node import Node
-from pinfold.core.node.state import Copy, NodeConfig, NodeState, OpKind
-from pinfold.core.reports import Condition
-from pinfold.verify.promises.step import require
+from pinfold.core import effects, requests
+from pinfold.core.node.state import NodeState
+from pinfold.verify.promises.node_step import (
+    COMPLETIONS,
+    NodeStep,
+    is_verified,
+    list_blocks,
+    list_local_copies,
+    on_node_protocol,
+)
+from pinfold.verify.promises.records import list_differing_fields, list_wrong_fields
+from pinfold.verify.promises.rules import require
 
 RESPONSES: dict[type, tuple[type, ...]] = {
     requests.Write: (requests.Written, requests.WriteEnded),
@@ -26,300 +29,173 @@ RESPONSES: dict[type, tuple[type, ...]] = {
 }
 
 
-def _count_pending(state: NodeState) -> Counter[tuple[str, str]]:
-    waiting: list[Any] = [
-        *state.ops.values(),
-        *[copy.pending_seal for copy in state.copies.values()],
-    ]
-    waiting += [write for queued in state.admission_queue.values() for write in queued.writes]
-    return Counter([(each.client, each.token) for each in waiting if each and each.client])
+def list_pending(state: NodeState) -> list[tuple[str, str]]:
+    """Return the client and token of each request that waits for I/O or for space."""
+    waiting: list[Any] = list(state.ops.values())
+    waiting += [copy.pending_seal for copy in state.copies.values() if copy.pending_seal]
+    for queued in state.admission_queue.values():
+        waiting += queued.writes
+    return [(each.client, each.token) for each in waiting if each.client]
 
 
-def check_responses(before: NodeState, node: Node, event: Any, ready: Ready) -> None:
-    is_request = type(event) in RESPONSES
-    own = (event.client, event.token) if is_request else None
-    pending, told = _count_pending(before), Counter[Any]()
-    for reply in ready.reply:
-        answer, key = reply.message, (reply.target, reply.message.token)
-        told[key] += 1
-        require(answer.node == node.config.name, "ANSWER-1", f"{answer} names another node")
-        if key != own:
-            _check_late_response(before, node, event, answer)
-    remaining = told + _count_pending(node.state)
-    # A duplicate of a pending request shares its response.
-    is_right = remaining == pending + Counter([own] * is_request) or (
-        own in pending and remaining == pending
+def _is_for_event(step: NodeStep, reply: effects.Reply) -> bool:
+    request = step.event
+    return type(request) in RESPONSES and (reply.target, reply.message.token) == (
+        request.client,
+        request.token,
     )
-    require(is_right, "ANSWER-1", "{} leaves {} of the requests {}", event, remaining, pending)
-    if is_request and remaining != pending:
-        answers = [each.message for each in ready.reply if (each.target, each.message.token) == own]
-        _check_admission(before, node, event, answers[-1] if answers else None)
-    _check_read_counts(before, node, event, ready)
 
 
-def _check_admission(before: NodeState, node: Node, request: Any, answer: Any) -> None:
-    copy = before.copies.get(getattr(request, "copy", NO_COPY))
-    causes = {
-        reason: cause for reason, cause in _iter_causes(before, node.config, request, copy) if cause
-    }
-    if type(answer) is requests.NodeRefused:
-        is_right = answer.refusal.reason in causes and answer.copy == getattr(
-            request, "copy", NO_COPY
-        )
-        require(is_right, "REFUSE-2", f"{request} gets {answer}, but only {[*causes]} apply")
-        require(
-            node.state.copies == before.copies, "REFUSE-1", f"a refused {request} changes a copy"
-        )
-        return
-    if answer is None and request.copy in before.admission_queue:
-        causes.pop("BadRequest", None)  # a queued write is validated when it runs
-        causes.pop("TooLarge", None)
-    certain = [reason for reason, cause in causes.items() if cause != "may"]
-    require(not certain, "REFUSE-2", f"{request} is accepted despite {certain}")
-    state, link = node.state, node.state.links[0]
-    is_right = answer is None or isinstance(answer, RESPONSES[type(request)])
-    for name in "copy", "blocks", "guard", "manifest":
-        is_right &= not hasattr(request, name) or getattr(
-            answer, name, getattr(request, name)
-        ) == getattr(request, name)
-    match answer:
-        case requests.Guarded():
-            guard, places = state.guards.get(answer.guard), state.copies[answer.copy].places
-            is_right &= (answer.tier, answer.slots) in [
-                (p.instance.tier, p.instance.slots) for p in places
-            ]
-            is_right &= bool(
-                guard
-                and (guard.copy, guard.tier, guard.owner)
-                == (request.copy, answer.tier, request.owner)
-            )
-            is_right &= bool(guard and guard.write is request.write)
-            is_right &= state.copies[answer.copy].mapped >= request.write
-            is_right &= bool(guard and (guard.guard in before.guards or guard.stay == request.stay))
-        case requests.LetGo():
-            is_right &= answer.guard not in state.guards
-        case requests.WriteAborted():
-            is_right &= bool(state.copies[request.copy].failed)
-        case requests.CopiesListed():
-            later = [
-                key
-                for key, each in sorted(state.copies.items())
-                if key > request.after and not each.store
-            ]
-            limit = min(request.limit, node.config.inventory_part)
-            is_right &= ([each.copy for each in answer.entries], answer.more) == (
-                later[:limit],
-                len(later) > limit,
-            )
-        case requests.NodeStatus():
-            shown = answer.boot, answer.incarnation, answer.term, answer.number, answer.copies
-            is_right &= shown == (
-                node.boot,
-                link.incarnation,
-                link.term,
-                link.number,
-                len(before.copies),
-            )
-            is_right &= (len(answer.guards), len(answer.jobs)) == (
-                len(before.guards) + len(before.ops),
-                len(before.jobs),
-            )
-            named: list[Any] = [
-                *before.guards.values(),
-                *before.ops.values(),
-                *before.jobs.values(),
-            ]
-            lines = zip(named, (*answer.guards, *answer.jobs), strict=False)
-            is_right &= all(str(each.copy) in line for each, line in lines)
-            is_right &= [fill.used for fill in answer.tiers] == [
-                pool.used for pool in before.slots.values()
-            ]
-    require(is_right, "ANSWER-1", f"{request} gets the wrong response {answer}")
+def find_response(step: NodeStep) -> Any:
+    """Return the response to the step's own request, or None if it waits."""
+    own = [reply.message for reply in step.ready.reply if _is_for_event(step, reply)]
+    return own[-1] if own else None
 
 
-def _iter_causes(
-    state: NodeState, config: NodeConfig, request: Any, copy: Copy | None
-) -> Iterator[tuple[str, object]]:
-    """Yield each refusal with its cause, which is "may" if the request can also be accepted."""
-    yield "Fenced", state.fenced
-    kind, running = type(request), Counter([op.kind for op in state.ops.values()])
-    if kind is requests.ListCopies:
-        yield "BadRequest", request.limit < 1
-    elif kind is requests.Let:
-        yield (
-            "UnknownGuard",
-            getattr(state.guards.get(request.guard), "client", None) != request.client,
-        )
-    elif kind is requests.Acquire and (
-        old := state.guards.get(state.guard_by_token.get((request.client, request.token), 0))
-    ):
-        yield (
-            "BadRequest",
-            (old.copy, old.owner, old.write) != (request.copy, request.owner, request.write),
-        )
-    elif kind is requests.NodeStat:
-        return
-    elif copy is None or copy.store:
-        yield "StaleCopy", True
-    elif copy.condition is Condition.FREEING:
-        yield "Freeing", True
-    else:
-        is_verified, blocks = copy.condition is Condition.VERIFIED, getattr(request, "blocks", (0,))
-        is_invalid = not blocks or len({*blocks} & {*range(len(copy.spec.sizes))}) != len(blocks)
-        manifest = getattr(request, "manifest", b"")
-        yield "StaleCopy", copy.failed and kind is not requests.AbortWrite
-        if kind is requests.Acquire:
-            yield "BadRequest", not request.owner.startswith(config.owners)
-            yield "Overloaded", len(state.guards) >= config.guards_max
-        if kind is requests.Read or (kind is requests.Acquire and not request.write):
-            yield "NotVerified", not is_verified
-            yield "BadRequest", is_invalid
-            yield "Overloaded", kind is requests.Read and running[OpKind.LOAD] >= config.reads_max
-        elif is_verified and (manifest or kind is requests.EndWrite):
-            yield "ManifestMismatch", manifest != copy.manifest
-        elif is_verified:
-            is_resent = kind is requests.Write and copy.writer == request.client and not is_invalid
-            if is_resent and copy.checksums:
-                is_resent = request.checksums == tuple([copy.checksums[at] for at in blocks])
-            yield "BadRequest", not is_resent or (not copy.checksums and "may")
-        else:
-            yield "BadRequest", is_invalid or (copy.writer != request.client and not copy.failed)
-            is_busy = copy.pending_seal or (not copy.places and kind is not requests.Write)
-            yield "Overloaded", is_busy and kind is not requests.AbortWrite
-            stores = [
-                op for op in state.ops.values() if op.kind is OpKind.STORE and op.copy == copy.id
-            ]
-            if kind is requests.Write:
-                yield (
-                    "BadRequest",
-                    len(request.checksums) != len(blocks)
-                    or len(request.data) not in (0, len(blocks)),
-                )
-                is_full = running[OpKind.STORE] >= config.writes_max or any(
-                    {*op.blocks} & {*blocks} for op in stores
-                )
-                queued = sum(len(each.writes) for each in state.admission_queue.values())
-                yield "Overloaded", is_full if copy.places else queued >= config.writes_max
-            elif kind is requests.EndWrite:
-                is_whole = (
-                    copy.mapped or stores or copy.stored_mask + 1 == 1 << len(copy.spec.sizes)
-                )
-                yield (
-                    "Incomplete",
-                    not is_whole
-                    or any(g.write and g.copy == copy.id for g in state.guards.values()),
-                )
-                if is_whole and not (copy.mapped or stores):
-                    stored = manifest_hash(copy.spec.checksum, copy.spec.sizes, copy.checksums)
-                    yield "ManifestMismatch", stored != manifest
-        yield (
-            "TooLarge",
-            len(blocks) > config.request_blocks_max and (kind is requests.Read or not is_verified),
-        )
+def list_late_responses(step: NodeStep) -> list[Any]:
+    """Return the responses to earlier requests."""
+    return [reply.message for reply in step.ready.reply if not _is_for_event(step, reply)]
 
 
-def _check_late_response(before: NodeState, node: Node, event: Any, answer: Any) -> None:
-    """Check the response to a request that had waited for storage I/O or for space."""
-    op, copy = before.ops.get(getattr(event, "job", 0)), before.copies.get(answer.copy)
-    require(copy, "ANSWER-1", f"{answer} names another copy")
-    assert copy is not None
-    later = node.state.copies.get(copy.id)
-    if type(answer) is requests.Blocks:
-        assert op is not None
-        found = dict(zip(op.loaded, event.checksums, strict=True))
-        is_right = (answer.copy, answer.blocks, answer.tier, answer.checksum) == (
-            op.copy,
-            op.blocks,
-            op.tier,
-            copy.spec.checksum,
-        )
-        is_right &= [*zip(answer.sizes, answer.checksums, strict=False)] == [
-            (copy.spec.sizes[at], found[at]) for at in op.blocks
-        ]
-        is_right &= not event.data or answer.data == tuple(
-            [event.data[op.loaded.index(at)] for at in op.blocks]
-        )
-    elif type(answer) is requests.WriteEnded:
-        is_right = bool(
-            later and later.condition is Condition.VERIFIED and later.manifest == answer.manifest
-        )
-    elif type(answer) is requests.Written:
-        is_right = bool(
-            later and answer.blocks and all(later.stored_mask >> at & 1 for at in answer.blocks)
-        )
-    else:
-        failure = getattr(event, "reason", None)
-        is_load, is_gone = (
-            bool(op and op.kind is OpKind.LOAD),
-            not later or later.condition is Condition.FREEING,
-        )
-        causes = {
-            "Fenced": node.state.fenced,
-            "Freeing": is_gone and not is_load,
-            "Cancelled": later and later.failed,
-            "NoSpace": failure is Reason.NO_SPACE and op and op.kind is OpKind.STORE,
-            "TierFailed": failure in (Reason.FAILED, Reason.NO_SPACE) or (failure and not is_load),
-            "Corrupt": is_load and is_gone and failure in (None, Reason.CORRUPT),
-            "StaleCopy": failure in (Reason.LOST, Reason.FAILED) and is_gone
-            if is_load
-            else later and later.failed,
-            "ManifestMismatch": not is_load and failure in (None, Reason.CORRUPT),
-            "Incomplete": not is_load
-            and later
-            and later.stored_mask + 1 != 1 << len(copy.spec.sizes),
-        }
-        is_queued = copy.id in before.admission_queue and answer.refusal.reason in (
-            "Overloaded",
-            "BadRequest",
-            "TooLarge",
-        )
-        is_right = bool(causes.get(answer.refusal.reason)) or is_queued
-        if (
-            failure
-            and op
-            and (op.token == answer.token or op.kind is OpKind.VERIFY)
-            and not node.state.fenced
-        ):
-            is_right &= answer.refusal.detail == event.detail
-            is_right &= bool(answer.refusal.retry_after_ms) == (
-                is_load and answer.refusal.reason == "TierFailed"
-            )
+@on_node_protocol()
+def check_request_gets_one_response(step: NodeStep) -> None:
+    """ANSWER-1: each request is answered once, or is pending. A duplicate may share a response."""
+    owed = sorted(list_pending(step.before))
+    answered = [(reply.target, reply.message.token) for reply in step.ready.reply]
+    covered = sorted(answered + list_pending(step.after))
+    if type(step.event) in RESPONSES:
+        request = step.event.client, step.event.token
+        if request in owed and covered == owed:
+            return
+        owed = sorted([*owed, request])
     require(
-        is_right,
-        "REFUSE-2" if type(answer) is requests.NodeRefused else "ANSWER-1",
-        "{} leads to {}",
-        event,
-        answer,
+        covered == owed, "ANSWER-1", "{} leaves {} of the requests {}", step.event, covered, owed
     )
 
 
-def _check_read_counts(before: NodeState, node: Node, event: Any, ready: Ready) -> None:
-    """TTL-1: each client's read counts once, and makes its copy the last to be demoted."""
-    op, state = before.ops.get(getattr(event, "job", 0)), node.state
-    reads = (
-        [each for each in event.reads if each[0] in before.copies]
-        if type(event) is requests.HaveRead
-        else []
-    )
-    is_served = type(event) is events.BlocksLoaded and any(
-        type(each.message) is requests.Blocks for each in ready.reply
-    )
-    if op and is_served and not op.low_priority:
-        reads = [(op.copy, int(0 in op.blocks))]
-        order = [key for key in state.lru[op.tier] if key in before.lru[op.tier]]
-        require(op.copy not in order[:-1], "TIER-1", "a read leaves its copy cold")
-    if type(event) is requests.HaveRead and len(reads) == 1:
-        ((key, count),) = reads
-        is_right = state.shared_reads.get(key) == before.shared_reads.get(key, 0) + count
-        require(is_right, "TTL-1", f"{event} is counted as {state.shared_reads}")
-    require(state.shared_reads.keys() <= state.reads.keys(), "TTL-1", "a read count leaks")
-    if not (ready.send or state.fenced):
-        expected = dict(before.reads)
-        for key, count in reads:
-            expected[key] = expected.pop(key, 0) + count
-        kept = list(expected.items())[-node.config.reads_told_max :]
+@on_node_protocol()
+def check_response_names_node_and_copy(step: NodeStep) -> None:
+    """ANSWER-1: a response names its node, and a late one a copy that the node had."""
+    for reply in step.ready.reply:
+        response = reply.message
+        require(response.node == step.config.name, "ANSWER-1", "{} names another node", response)
+        if not _is_for_event(step, reply):
+            require(
+                response.copy in step.before.copies, "ANSWER-1", "{} names another copy", response
+            )
+
+
+@on_node_protocol(*RESPONSES)
+def check_response_repeats_request(step: NodeStep) -> None:
+    """ANSWER-1: an immediate response has a type that fits its request, and the same subject."""
+    request = step.event
+    response = find_response(step)
+    if response is None or type(response) is requests.NodeRefused:
+        return
+    require(type(response) in RESPONSES[type(request)], "ANSWER-1", "{} gets {}", request, response)
+    names = "copy", "blocks", "guard", "manifest"
+    shared = [name for name in names if hasattr(request, name) and hasattr(response, name)]
+    wrong = list_differing_fields(request, response, shared)
+    require(not wrong, "ANSWER-1", "{} gets a response with other {}", request, wrong)
+
+
+@on_node_protocol(requests.Acquire)
+def check_granted_guard_exists(step: NodeStep) -> None:
+    """ANSWER-1: a granted guard is recorded as requested, on the slots that the response names."""
+    request = step.event
+    for response in step.list_replies(requests.Guarded):
+        copy = step.after.copies[request.copy]
+        instances = [(place.instance.tier, place.instance.slots) for place in copy.places]
         require(
-            list(state.reads.items()) == kept,
-            "TTL-1",
-            f"the reads {kept} are counted as {state.reads}",
+            (response.tier, response.slots) in instances, "ANSWER-1", "{} has other slots", response
         )
+        guard = step.after.guards.get(response.guard)
+        require(guard and guard.tier is response.tier, "ANSWER-1", "{} guards nothing", response)
+        wrong = list_differing_fields(guard, request, ("copy", "owner", "write"))
+        if response.guard not in step.before.guards:
+            wrong += list_wrong_fields(guard, stay=request.stay)
+        require(not wrong, "ANSWER-1", "{} gets {}", request, guard)
+        require(copy.mapped or not request.write, "ANSWER-1", "direct writes would not be verified")
+
+
+@on_node_protocol(requests.Let, requests.AbortWrite)
+def check_confirmed_end_has_happened(step: NodeStep) -> None:
+    """ANSWER-1: a node confirms the end of a guard or of a write only if it has ended."""
+    for response in step.list_replies(requests.LetGo):
+        require(response.guard not in step.after.guards, "ANSWER-1", "{} is untrue", response)
+    for response in step.list_replies(requests.WriteAborted):
+        require(step.after.copies[response.copy].failed, "ANSWER-1", "{} is untrue", response)
+
+
+@on_node_protocol(requests.ListCopies)
+def check_list_of_copies(step: NodeStep) -> None:
+    """ANSWER-1: a page lists the next copies in order, and says whether more follow."""
+    later = [key for key in list_local_copies(step.after) if key > step.event.after]
+    limit = min(step.event.limit, step.config.inventory_part)
+    for page in step.list_replies(requests.CopiesListed):
+        listed = [entry.copy for entry in page.entries]
+        require(listed == later[:limit], "ANSWER-1", "{} gets {}", step.event, listed)
+        require(page.more == (len(later) > limit), "ANSWER-1", "{} misstates its end", page)
+
+
+@on_node_protocol(requests.NodeStat)
+def check_status_of_node(step: NodeStep) -> None:
+    """ANSWER-1: a node's status shows its identity, usage, guards, I/O and transfers."""
+    state = step.before
+    for status in step.list_replies(requests.NodeStatus):
+        wrong = list_differing_fields(status, step.link, ("incarnation", "term", "number"))
+        wrong += list_wrong_fields(status, boot=step.boot, copies=len(state.copies))
+        require(not wrong, "ANSWER-1", "{} is wrong: {}", status, wrong)
+        used = [pool.used for pool in state.slots.values()]
+        require(
+            [fill.used for fill in status.tiers] == used,
+            "ANSWER-1",
+            "{} misstates its usage",
+            status,
+        )
+        accesses = [*state.guards.values(), *state.ops.values()]
+        require(_names_each(status.guards, accesses), "ANSWER-1", "{} omits a guard", status)
+        require(
+            _names_each(status.jobs, [*state.jobs.values()]), "ANSWER-1", "{} omits a job", status
+        )
+
+
+def _names_each(lines: tuple[str, ...], records: list[Any]) -> bool:
+    pairs = zip(records, lines, strict=False)
+    return len(lines) == len(records) and all(str(record.copy) in line for record, line in pairs)
+
+
+@on_node_protocol(*COMPLETIONS)
+def check_read_returns_loaded_blocks(step: NodeStep) -> None:
+    """ANSWER-1: a read returns the requested blocks in their order, as they were loaded."""
+    op = step.op
+    result = step.event
+    for response in step.list_replies(requests.Blocks):
+        assert op is not None
+        spec = step.before.copies[op.copy].spec
+        positions = [op.loaded.index(block) for block in op.blocks]
+        wrong = list_wrong_fields(
+            response,
+            copy=op.copy,
+            blocks=op.blocks,
+            tier=op.tier,
+            checksum=spec.checksum,
+            sizes=tuple([spec.sizes[block] for block in op.blocks]),
+            checksums=tuple([result.checksums[at] for at in positions]),
+        )
+        if result.data:
+            wrong += list_wrong_fields(response, data=tuple([result.data[at] for at in positions]))
+        require(not wrong, "ANSWER-1", "a read gets a wrong response: {}", wrong)
+
+
+@on_node_protocol()
+def check_confirmed_write_is_stored(step: NodeStep) -> None:
+    """ANSWER-1: a node confirms blocks only once stored, and a write's end only once verified."""
+    for response in list_late_responses(step):
+        copy = step.after.copies.get(response.copy)
+        if type(response) is requests.WriteEnded:
+            is_sealed = copy and is_verified(copy) and copy.manifest == response.manifest
+            require(is_sealed, "ANSWER-1", "{} is untrue of {}", response, copy)
+        elif type(response) is requests.Written:
+            is_stored = copy and set(response.blocks) <= set(list_blocks(copy.stored_mask))
+            require(response.blocks and is_stored, "ANSWER-1", "{} is untrue of {}", response, copy)

@@ -1,177 +1,226 @@
-"""What a node concludes from the result of a storage operation, a transfer or an order."""
+"""The rules about what a node concludes from the result of a storage operation."""
 
 from __future__ import annotations
 
-from typing import Any
-
-from pinfold.core import effects, events, orders, reports, requests
-from pinfold.core.effects import Ready
-from pinfold.core.ids import NO_COPY, Reason, manifest_hash
-from pinfold.core.node import Node, registration
-from pinfold.core.node.state import NodeState, OpKind
+from pinfold.core import effects, events, requests
+from pinfold.core.ids import Reason, manifest_hash
+from pinfold.core.node.state import Copy, OpKind, StorageOp
 from pinfold.core.reports import Condition
-from pinfold.verify.promises.node_tiers import find_tier
-from pinfold.verify.promises.step import require
+from pinfold.verify.promises.node_step import (
+    COMPLETIONS,
+    NodeStep,
+    is_verified,
+    list_blocks,
+    on_active_node,
+)
+from pinfold.verify.promises.records import list_differing_fields
+from pinfold.verify.promises.rules import require
+
+DAMAGE = (Reason.LOST, Reason.CORRUPT)
 
 
-def check_results(
-    before: NodeState, node: Node, event: Any, ready: Ready, facts: list[Any], now: int
-) -> None:
-    if type(event) is orders.Order and node.state.links != before.links:
-        _check_order(before, node, event.body, ready, facts)
-    elif isinstance(event, requests.Blocks | requests.Read):
-        _check_started_io(before, event, ready)
-    elif getattr(event, "job", 0) in before.ops:
-        _check_verdict(before, node.state, event, ready)
-    for key, reason in node.state.failed_spills.items():
-        is_known = key in before.failed_spills or reports.CopyFailed(key, reason) in facts
-        require(is_known, "ORDER-1", f"the failure of {key} is not reported")
-    for fact in facts:
-        if type(fact) is reports.CopyFailed:
-            is_right = _has_cause(before, node, event, fact, now)
-            require(is_right, "ORDER-1", f"{event} is no cause of {fact}")
+def _find_local_op(step: NodeStep, *kinds: OpKind) -> StorageOp | None:
+    op = step.op
+    return op if op and op.kind in kinds and op.tier in step.after.slots else None
 
 
-def _check_order(before: NodeState, node: Node, order: Any, ready: Ready, facts: list[Any]) -> None:
-    """ORDER-1: a failure is final and is reported again, and a node describes what is asked."""
-    state = node.state
-    if hasattr(order, "spec"):
-        old, new = before.copies.get(order.copy), state.copies.get(order.copy)
-        if reason := before.failed_spills.get(order.copy, old and old.failed):
-            is_right = reports.CopyFailed(order.copy, reason) in facts and old == new
-            require(is_right, "ORDER-1", f"{order} has failed before")
-        elif not old and _find_obstacle(before, node, order):
-            is_started = order.copy in state.jobs or (new and new.places)
-            require(not is_started, "ORDER-1", f"{order} cannot succeed, but starts")
-    if type(order) is orders.Identify:
-        sent = [each.message for each in ready.send if type(each.message) is reports.Inventory]
-        for message in sent:
-            chars_left = registration.SPEC_CHARS_MAX  # type: ignore[attr-defined]
-            for entry in message.entries:
-                is_asked = entry.copy in order.copies and entry.condition is Condition.VERIFIED
-                is_right = bool(entry.spec) == (is_asked and chars_left > 0)
-                require(is_right, "INV-1", f"{order} gets {entry}")
-                chars_left -= len(repr(entry.spec)) if entry.spec else 0
-        pages = [[entry.copy for entry in each.entries] for each in sent if each.page]
-        known = [key for key in order.copies if key in state.copies]
-        require(pages == [known] * order.page, "INV-1", f"{order} gets {sent}")
-
-
-def _find_obstacle(state: NodeState, node: Node, order: Any) -> Reason:
-    """Return why an order for a new copy must fail, whatever space is free."""
-    config = node.config
-    if type(order) is orders.Spill:
-        source = state.copies.get(order.source_copy)
-        if order.store not in config.stores:
-            return Reason.FAILED
-        if source is None or find_tier(source) is None:
-            return Reason.LOST
-        return Reason.NONE if source.manifest == order.manifest else Reason.CORRUPT
-    if type(order) is orders.Fetch and not (order.source_address or order.source in config.stores):
-        return Reason.FAILED
-    count = sum(not each.store and key != order.copy for key, each in state.copies.items())
-    is_full = count >= config.copies_max or order.spec.slots > config.group_slots
-    return Reason.NO_SPACE if is_full else Reason.NONE
-
-
-def _has_cause(before: NodeState, node: Node, event: Any, fact: Any, now: int) -> bool:
-    """Return whether a write or transfer may fail now, and for this reason."""
-    key, reason, state = fact.copy, fact.reason, node.state
-    if earlier := before.failed_spills.get(key, getattr(before.copies.get(key), "failed", None)):
-        return reason is earlier
-    if type(event) is requests.AbortWrite and event.copy == key:
-        return reason is Reason.CANCELLED
-    if job := before.jobs.get(key):
-        if type(event) is requests.NodeRefused and event.token == job.token:
-            return reason is (
-                Reason.CORRUPT if event.refusal.reason == "Corrupt" else Reason.FAILED
-            )
-        if isinstance(event, events.Completion) and getattr(event, "copy", None) == key:
-            is_wrong = getattr(event, "manifest", job.manifest) != job.manifest
-            return reason is getattr(event, "reason", is_wrong and Reason.CORRUPT)
-        if reason is Reason.DEADLINE:
-            return job.deadline <= now
-        return reason is Reason.FAILED and job.tries + 1 >= node.config.fetch_tries_max
-    order, deadline = before.queued_jobs[0].get(key) or (getattr(event, "body", None), now + 1)
-    order = before.admission_queue[key].order if key in before.admission_queue else order
-    if order is None or getattr(order, "copy", None) != key:
-        return False
-    if deadline <= now:
-        return reason is Reason.DEADLINE
-    if obstacle := _find_obstacle(state, node, order):
-        return reason is obstacle
-    roomy = [
-        tier
-        for tier, pool in state.slots.items()
-        if pool.free_slots >= order.spec.slots and tier not in state.lost_tiers
-    ]
-    return reason is Reason.NO_SPACE and (not roomy or bool(node.config.tenant))
-
-
-def _check_started_io(before: NodeState, event: Any, ready: Ready) -> None:
-    """BYTES-1: a node stores exactly the new blocks that it gets, and hashes what it must."""
-    if type(event) is requests.Read:
-        for load in [each for each in ready.transfer if type(each) is effects.LoadBlocks]:
-            copy = before.copies[event.copy]
-            blocks = event.blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))
-            is_right = (load.blocks, load.unverified) == (blocks, event.unverified)
-            require(is_right and load.instance.tier is find_tier(copy), "BYTES-1", "{}", load)
-    elif job := before.jobs.get(before.fetch_tokens.get(event.token, NO_COPY)):
-        copy, count = before.copies[job.copy], len(event.blocks)
-        is_valid = len({*event.blocks} & {*range(len(copy.spec.sizes))}) == count
-        is_valid &= len(event.checksums) == count and event.copy == job.source_copy
-        fresh = [
-            pair
-            for pair in (zip(event.blocks, event.checksums, strict=True) if is_valid else ())
-            if not (copy.stored_mask | job.storing_mask) >> pair[0] & 1
-        ]
-        stored = [
-            pair
-            for each in ready.transfer
-            if type(each) is effects.StoreBlocks and each.instance.copy == job.copy
-            for pair in zip(each.blocks, each.checksums, strict=True)
-        ]
-        data = [b for each in ready.transfer for b in getattr(each, "data", ())]
-        sent = [event.data[event.blocks.index(at)] for at, _ in fresh if event.data]
-        require(
-            stored == fresh and data[: len(sent)] == sent, "BYTES-1", f"{event} stores {stored}"
-        )
-
-
-def _check_verdict(before: NodeState, after: NodeState, event: Any, ready: Ready) -> None:
-    """COPY-1, BYTES-1: data is sealed and served exactly if its hash is right."""
-    op = before.ops[event.job]
-    if (old := before.copies.get(op.copy)) is None:
+@on_active_node(events.InstanceVerified, events.InstanceCloned)
+def check_copy_is_verified_by_its_hash(step: NodeStep) -> None:
+    """COPY-1: a write or transfer succeeds exactly if its hash is right, and a move only then."""
+    op = step.op
+    if op is None or op.copy not in step.before.copies:
         return
-    new, job = after.copies.get(op.copy), before.jobs.get(op.copy)
-    if hasattr(event, "manifest") and (expected := job or old.pending_seal):
-        is_done = new is None or new.condition is Condition.VERIFIED
-        is_right = is_done == (event.manifest == expected.manifest) and op.copy not in after.jobs
-        require(is_right, "COPY-1", "{} leaves {}", event, new)
-    elif type(event) is events.InstanceCloned and event.manifest != old.manifest:
-        require(op.copy not in after.lru.get(op.tier, ()), "COPY-1", f"{event} is readable")
-    elif type(event) is events.BlocksLoaded:
-        checksums = dict(enumerate(old.checksums)) | dict(
-            zip(op.loaded, event.checksums, strict=False)
+    old = step.before.copies[op.copy]
+    new = step.after.copies.get(op.copy)
+    if awaited := step.before.jobs.get(op.copy) or old.pending_seal:
+        has_succeeded = new is None or is_verified(new)  # a finished spill leaves no record
+        is_intact = step.event.manifest == awaited.manifest
+        require(has_succeeded == is_intact, "COPY-1", "{} leaves {}", step.event, new)
+        require(op.copy not in step.after.jobs, "COPY-1", "{} ends no transfer", step.event)
+    elif op.kind is OpKind.CLONE and step.event.manifest != old.manifest:
+        require(
+            op.copy not in step.after.lru.get(op.tier, ()), "COPY-1", "{} is readable", step.event
         )
-        is_intact = len(event.checksums) == len(op.loaded) and old.manifest == manifest_hash(
-            old.spec.checksum, old.spec.sizes, tuple(checksums.values())
+
+
+@on_active_node(events.BlocksLoaded)
+def check_only_intact_blocks_are_served(step: NodeStep) -> None:
+    """BYTES-1: blocks are served if they match the hash. If not, their instance is dropped."""
+    op = step.op
+    if op is None or op.copy not in step.before.copies:
+        return
+    is_served = bool(step.list_replies(requests.Blocks))
+    if _is_intact(step.before.copies[op.copy], op.loaded, step.event.checksums):
+        require(is_served == bool(op.client), "BYTES-1", "{} is not served", step.event)
+        copy = step.after.copies.get(op.copy)
+        require(not copy or copy.checksums, "BYTES-1", "verified checksums are forgotten")
+    else:
+        require(not is_served, "BYTES-1", "{} is corrupt, but served", step.event)
+        require(op.copy not in step.after.lru[op.tier], "BYTES-1", "a corrupt instance stays")
+
+
+def _is_intact(copy: Copy, blocks: tuple[int, ...], checksums: tuple[int, ...]) -> bool:
+    if len(blocks) != len(checksums):
+        return False
+    known = dict(enumerate(copy.checksums)) | dict(zip(blocks, checksums, strict=True))
+    return copy.manifest == manifest_hash(
+        copy.spec.checksum, copy.spec.sizes, tuple(known.values())
+    )
+
+
+@on_active_node(events.BlocksStored, events.WorkFailed)
+def check_only_stored_blocks_count(step: NodeStep) -> None:
+    """COPY-1: a write's blocks count as stored exactly if it succeeds, even if they were before."""
+    op = _find_local_op(step, OpKind.STORE)
+    if not (op and op.client):
+        return
+    old = step.before.copies[op.copy]
+    new = step.after.copies.get(op.copy)
+    if new and old.condition is Condition.RESERVED and not old.failed:
+        earlier = set(list_blocks(old.stored_mask))
+        stored = earlier | set(op.blocks) if step.failure is None else earlier - set(op.blocks)
+        require(
+            set(list_blocks(new.stored_mask)) == stored, "COPY-1", "{} leaves {}", step.event, new
         )
-        is_served = any(type(each.message) is requests.Blocks for each in ready.reply)
-        is_right = is_served == (is_intact and bool(op.client))
-        is_right &= (
-            bool(not new or new.checksums) if is_intact else op.copy not in after.lru[op.tier]
+
+
+@on_active_node(events.WorkFailed)
+def check_damaged_instance_is_dropped(step: NodeStep) -> None:
+    """BYTES-1: an instance that a read or a clone finds missing or corrupt is not read again."""
+    op = step.op
+    if op and op.kind in (OpKind.LOAD, OpKind.CLONE) and step.failure in DAMAGE:
+        (key, tier), *_ = op.guarded  # the source comes first
+        require(key not in step.after.lru[tier], "BYTES-1", "{} keeps its source", step.event)
+
+
+@on_active_node(events.BlocksLoaded, events.WorkFailed)
+def check_retried_read_is_the_same(step: NodeStep) -> None:
+    """BYTES-1: a read that is retried from another instance keeps its blocks and priority."""
+    op = _find_local_op(step, OpKind.LOAD)
+    if op and op.client:
+        for load in step.list_io(effects.LoadBlocks):
+            retry = step.after.ops[load.job]
+            if (retry.client, retry.token) == (op.client, op.token):
+                changed = list_differing_fields(op, retry, ("blocks", "low_priority"))
+                require(not changed, "BYTES-1", "{} is retried as {}", op, retry)
+
+
+@on_active_node(events.WorkFailed)
+def check_unreadable_copy_gets_its_time(step: NodeStep) -> None:
+    """COPY-2: a client's failed read drops an instance exactly after `unreadable_limit`."""
+    op = _find_local_op(step, OpKind.LOAD)
+    if op is None or step.failure is not Reason.FAILED:
+        return
+    since = min(step.before.unreadable_since.get(each, step.now) for each in (op.copy, op.tier))
+    is_kept = op.copy in step.after.lru[op.tier]
+    if op.client and step.now - since >= step.config.unreadable_limit_ms:
+        require(not is_kept, "COPY-2", "{} keeps an unreadable copy for too long", step.event)
+    elif op.copy in step.before.lru[op.tier] and op.copy not in step.after.moves:
+        require(is_kept, "COPY-2", "{} drops its copy", step.event)
+
+
+@on_active_node(events.WorkFailed)
+def check_failed_read_starts_outage(step: NodeStep) -> None:
+    """QUERY-2: a client's failed read marks its copy and its tier as unreadable."""
+    op = _find_local_op(step, OpKind.LOAD)
+    if op and op.client and step.failure is Reason.FAILED and op.copy in step.after.lru[op.tier]:
+        is_noted = {op.copy, op.tier} <= step.after.unreadable_since.keys()
+        require(is_noted, "QUERY-2", "{} is not noted", step.event)
+
+
+@on_active_node(events.BlocksLoaded, events.InstanceVerified, events.InstanceCloned)
+def check_success_ends_outage(step: NodeStep) -> None:
+    """COPY-2: a read or a verified write ends its tier's outage, and a read also its copy's."""
+    state = step.after
+    if op := _find_local_op(step, OpKind.LOAD, OpKind.VERIFY, OpKind.CLONE):
+        require(op.tier not in state.unreadable_since, "COPY-2", "a tier stays unreadable")
+        if op.kind is OpKind.LOAD and op.copy in state.lru[op.tier]:
+            require(op.copy not in state.unreadable_since, "COPY-2", "a read ends no outage")
+
+
+@on_active_node(events.InstanceReleased, events.WorkFailed)
+def check_failed_release_is_retried(step: NodeStep) -> None:
+    """CAP-1: a release is retried exactly if its data may still be there."""
+    op = step.op
+    if op and op.kind is OpKind.RELEASE and op.copy in step.before.copies:
+        is_gone = step.failure in (None, Reason.LOST)
+        is_retried = (op.copy, op.tier) in step.after.release_retries
+        require(
+            is_retried != is_gone, "CAP-1", "{} leaves {}", step.event, step.after.release_retries
         )
-        require(is_right, "BYTES-1", "{} leaves {}", event, new)
-    elif op.kind is OpKind.STORE and op.client and new and not (old.failed or old.condition):
-        mask = sum(1 << at for at in op.blocks)
-        is_stored = type(event) is events.BlocksStored
-        is_right = new.stored_mask == (old.stored_mask | mask) ^ (0 if is_stored else mask)
-        require(is_right, "COPY-1", "{} leaves {}", event, new)
-    elif op.kind is OpKind.RELEASE:
-        is_gone = getattr(event, "reason", Reason.LOST) is Reason.LOST
-        is_retried = (op.copy, op.tier) in after.release_retries
-        require(is_gone != is_retried, "CAP-1", f"{event} leaves {after.release_retries}")
-    elif getattr(event, "reason", None) in (Reason.LOST, Reason.CORRUPT):
-        for key, tier in op.guarded[:1] if op.kind is OpKind.CLONE else ():
-            require(key not in after.lru[tier], "BYTES-1", f"{event} keeps its source")
+
+
+@on_active_node()
+def check_release_waits_before_retry(step: NodeStep) -> None:
+    """TIME-1: a failed release is retried after a pause within the configured range."""
+    for instance, retry in step.after.release_retries.items():
+        if retry.at and retry != step.before.release_retries.get(instance):
+            longest_ms = step.config.release_retry_ms_max
+            shortest_ms = min(step.config.release_retry_ms, longest_ms)
+            pause_ms = retry.at - step.now
+            require(
+                shortest_ms <= pause_ms <= longest_ms, "TIME-1", "a release waits {} ms", pause_ms
+            )
+
+
+@on_active_node(events.Tick)
+def check_release_is_retried_when_due(step: NodeStep) -> None:
+    """TIME-1: after a tick, a failed release is running again exactly if its time has come."""
+    running = [(op.copy, op.tier) for op in step.after.ops.values() if op.kind is OpKind.RELEASE]
+    for instance, retry in step.before.release_retries.items():
+        require(
+            (instance in running) == (retry.at <= step.now), "TIME-1", "a release is off schedule"
+        )
+    for retry in step.after.release_retries.values():
+        require(not 0 < retry.at <= step.now, "TIME-1", "a release is overdue")
+
+
+@on_active_node(events.WorkFailed)
+def check_full_device_reduces_capacity(step: NodeStep) -> None:
+    """CAP-1: a node whose device is full withholds capacity, but leaves some for that copy."""
+    op = _find_local_op(step, *OpKind)
+    if op is None or step.failure is not Reason.NO_SPACE or step.before.shortfall:
+        return
+    config = step.config
+    withheld = step.after.shortfall.get(op.tier, 0)
+    dispensable = max(0, config.capacity - step.before.copies[op.copy].spec.slots)
+    total = sum(room.slots for room in config.tiers)
+    require(
+        withheld * config.capacity <= dispensable * total,
+        "CAP-1",
+        "{} slots are withheld",
+        withheld,
+    )
+    # With headers, the files alone can explain a full device.
+    if dispensable and not step.get_room(op.tier).header_slots:
+        require(withheld > 0, "CAP-1", "{} withholds nothing", step.event)
+
+
+@on_active_node(*COMPLETIONS)
+def check_write_restores_capacity(step: NodeStep) -> None:
+    """CAP-1: a successful write gives back the withheld slots that it proves to exist."""
+    op = _find_local_op(step, *OpKind)
+    if op is None or step.failure is Reason.NO_SPACE:
+        return
+    withheld = step.before.shortfall.get(op.tier, 0)
+    if step.failure is None and op.kind in (OpKind.STORE, OpKind.CLONE):
+        pool = step.before.slots[op.tier]
+        withheld = min(withheld, max(0, pool.free_slots - pool.spare))
+    actual = step.after.shortfall.get(op.tier, 0)
+    require(
+        actual == withheld, "CAP-1", "{} withholds {} slots, not {}", step.event, actual, withheld
+    )
+
+
+@on_active_node()
+def check_withheld_capacity_is_tried_again(step: NodeStep) -> None:
+    """CAP-1: without I/O, withheld slots return exactly with a periodic inventory or a flush."""
+    link = step.old_link
+    starts_flush = type(step.event) is events.EndAsked and step.before.flush_queue is None
+    starts_inventory = (
+        step.is_tick and link.registered and not link.sending and link.inventory_at <= step.now
+    )
+    if starts_flush or starts_inventory:
+        require(not step.after.shortfall, "CAP-1", "{} stay withheld", step.after.shortfall)
+    elif step.after.shortfall != step.before.shortfall:
+        require(step.op, "CAP-1", "{} changes the capacity", step.event)

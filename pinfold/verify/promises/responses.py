@@ -1,350 +1,292 @@
-"""The promises about a response that only the directory's records can confirm."""
+"""The rules about a response that only the directory's records can confirm."""
 
 from __future__ import annotations
 
-from itertools import takewhile
+from collections.abc import Iterator
 from typing import Any
 
 from pinfold.core import answers, commands, orders
 from pinfold.core.command_table import get_command_entry
-from pinfold.core.directory.records.members import resolve_chunk
-from pinfold.core.directory.state import DirectoryState, Waiter
-from pinfold.core.errors import Refusal
-from pinfold.core.evolve import evolve
-from pinfold.core.ids import (
-    EVICTED,
-    EVICTING,
-    FREEING,
-    NO_COPY,
-    REMOTE,
-    RETIRING,
-    GroupId,
-    Reason,
-    Tier,
-)
-from pinfold.verify.promises import refusals, runs
-from pinfold.verify.promises.queries import check_query
-from pinfold.verify.promises.step import Step, list_readable, require
+from pinfold.core.directory.policy.tenants import BURST_MS, NS_PER_MS
+from pinfold.core.directory.state import Copy, DirectoryState
+from pinfold.core.ids import NO_COPY, REMOTE, GroupId, Tier
+from pinfold.verify.promises.records import get_tier, get_usage, list_readable
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import Step, on_response, on_step
 
-TRANSIENT = (
-    "NoSpace",
-    "NodeNotReady",
-    "Leaving",
-    "MoveTooSoon",
-    "MoveInProgress",
-    "Overloaded",
-    "NotSealed",
-)
-LASTING_CHECKS = "sessions_max", "client_sessions_max", "enough_nodes", "runs"
+LOOKUPS = (answers.Located, answers.PrefixPinned)
+WITH_ROUTES = (*LOOKUPS, answers.Pinned, answers.Exists)
 
 
-def check_replies(step: Step) -> None:
-    """Check the stamp of each response, the response to a query, and the end of each wait."""
-    event, meta, told = step.event, step.after.meta, {}
+@on_step()
+def check_responses_are_dated(step: Step) -> None:
+    """EPOCH-1, LIN-1: a new response has the current term, and a query's a revision of its step."""
+    meta = step.after.meta
     for reply in step.ready.reply:
         message = reply.message
-        if type(message) is answers.Answered:
-            is_old = message in step.before.answers.values()
-            require(is_old or message.term == meta.term, "EPOCH-1", "a response has another term")
-            continue
-        is_now = message.term == meta.term and step.before.meta.revision <= message.revision
-        require(is_now and message.revision <= meta.revision, "LIN-1", "a response is misdated")
-        key = reply.target, message.token
-        told[key] = answer = message.answer
-        is_own = key == (getattr(event, "client", None), getattr(event, "token", None))
-        if is_own:
-            check_response(step, answer)
-            check_query(step, answer)
-        if type(answer) is answers.Awaited:
-            _check_end_of_wait(step, event if is_own else step.before.waiters.get(key), answer)
-    if type(event) is commands.Command and (
-        stored := step.before.answers.get((event.session, event.sequence))
-    ):
-        is_foreign = step.before.sessions[event.session].client != event.client
-        is_repeated = [each.message for each in step.ready.reply] == [stored]
-        require(is_repeated != is_foreign, "ONCE-1", "a duplicate command gets another response")
-    if isinstance(event, commands.Query | commands.SessionCall):
-        key = event.client, event.token
-        require(key in told or key in step.after.waiters, "ANSWER-1", "a query gets no response")
-        if type(event) is commands.Await:
-            refusals.check_waiter_limit(step, told.get(key))
-        if key not in told:
-            due = step.now + min(getattr(event, "timeout_ms", 0), step.config.wait_ms_max)
-            require(step.now < step.after.waiters[key].due == due, "WAIT-1", "a wrong timeout")
-    ended = step.before.waiters.keys() - step.after.waiters
-    require(ended <= told.keys(), "ANSWER-1", "a wait ends without a response")
-    for name, waiter in step.after.waiters.items():
-        require(not _find_outcome(step.after, waiter), "WAIT-1", f"{waiter.want} is not reported")
-        require(name not in told or name not in step.before.waiters, "ANSWER-1", "two responses")
+        if type(message) is not answers.Answered:
+            is_now = step.before.meta.revision <= message.revision <= meta.revision
+            require(is_now and message.term == meta.term, "LIN-1", "a response is misdated")
+        elif message.term != meta.term:
+            require(
+                message in step.before.answers.values(), "EPOCH-1", "a response has another term"
+            )
 
 
-def _check_end_of_wait(step: Step, waiter: Any, answer: answers.Awaited) -> None:
-    if waiter is None:  # a put's notification, which began and ended in this step
+@on_step(commands.Command)
+def check_duplicate_gets_stored_response(step: Step) -> None:
+    """ONCE-1: a repeated command gets its first response, but only from the session's client."""
+    command = step.event
+    if stored := step.before.answers.get((command.session, command.sequence)):
+        is_own = step.before.sessions[command.session].client == command.client
+        is_repeated = [reply.message for reply in step.ready.reply] == [stored]
+        require(is_repeated == is_own, "ONCE-1", "a duplicate command gets another response")
+
+
+@on_response()
+def check_tenant_stays_within_its_groups(step: Step) -> None:
+    """TENANT-1: another tenant's groups, sessions and limits are neither shown nor changed."""
+    if step.tenant and type(step.answer) not in (answers.Refused, answers.Explained):
+        is_foreign = any(map(step.is_foreign, _list_revealed_groups(step)))
+        require(not is_foreign, "TENANT-1", "a tenant reaches beyond its own groups")
+        require(_is_for_own_tenant(step), "TENANT-1", "a tenant gets {}", step.answer)
+
+
+def _list_revealed_groups(step: Step) -> list[GroupId]:
+    # A state of -1 reports a group as unknown.
+    match answer := step.answer:
+        case answers.Listed():
+            return [line.group for line in answer.groups]
+        case answers.Located():
+            return [each.group for each in answer.missing if each.state >= 0]
+        case answers.Awaited():
+            return [answer.group] if answer.state >= 0 else []
+    return [step.named_group] if step.named_group else []
+
+
+def _is_for_own_tenant(step: Step) -> bool:
+    request = step.event
+    match request:
+        case commands.Drain() | commands.DrainRuns() | commands.SetLimits():
+            return False
+        case commands.Create():
+            return request.spec.key.tenant == step.tenant
+        case commands.Purge():
+            return request.tenant == step.tenant
+        case commands.Status():
+            lines = *step.answer.limits, *step.answer.purges, *step.answer.hottest
+            return all(line.tenant in (step.tenant, "*") for line in lines)
+        case commands.OpenSession() if type(step.answer) is answers.SessionOpened:
+            name = step.after.sessions[step.answer.session].name
+            return name in ("", f"{step.tenant}/{request.name}")
+    return True
+
+
+@on_response()
+def check_response_fits_request(step: Step) -> None:
+    """ANSWER-1: a response has one of the types that are declared for its request."""
+    possible = *get_command_entry(step.event).responses, answers.Refused, answers.CommandCancelled
+    require(type(step.answer) in possible, "ANSWER-1", "a response does not fit its request")
+
+
+@on_response()
+def check_response_has_its_revision(step: Step) -> None:
+    """LIN-1: a command's response names the revision that the command has left."""
+    if hasattr(step.answer, "revision"):
+        is_current = step.answer.revision == step.after.meta.revision
+        require(is_current, "LIN-1", "{} is misdated", step.answer)
+
+
+@on_response()
+def check_request_renews_lease(step: Step) -> None:
+    """LEASE-2: opening a session, a keepalive and each command renew the session's lease."""
+    session = step.session
+    if type(step.answer) in (answers.SessionOpened, answers.KeptAlive):
+        session = step.answer.session
+    # A command that has waited for space renewed the lease when it arrived.
+    if session and not step.before.deferred:
+        due = step.now + step.after.sessions[session].lease_ms
+        require(step.after.session_due[session] == due, "LEASE-2", "a request renews no lease")
+
+
+@on_response(answers.Created, answers.Referred, *WITH_ROUTES)
+def check_use_is_recorded(step: Step) -> None:
+    """TTL-1: each put, ref, pin and lookup counts as a use, unless it asks not to."""
+    if type(step.answer) in WITH_ROUTES:
+        groups = [route.group for route in _list_routes(step)]
+        is_use = getattr(step.event, "touch", getattr(step.event, "pin", True))
+    else:
+        groups = [step.answer.group]
+        is_use = True
+    if is_use:
+        for group in groups:
+            require(
+                get_usage(step.after, group).used_at_ms == step.now,
+                "TTL-1",
+                "a use is not recorded",
+            )
+    elif groups:
+        require(step.after.access == step.before.access, "TTL-1", "a lookup counts as a use")
+
+
+@on_response(*WITH_ROUTES)
+def check_route_avoids_broken_links(step: Step) -> None:
+    """ROUTE-2: a route leads to a node that the caller cannot reach only for lack of another."""
+    for route in _list_routes(step):
+        if route.node in step.cut_off and not _names_copy(step):
+            for copy in _list_in_memory(step.after, route.group):
+                require(copy.node in step.cut_off, "ROUTE-2", "{} passes over {}", route, copy)
+
+
+@on_response(*WITH_ROUTES)
+def check_route_prefers_callers_node(step: Step) -> None:
+    """ROUTE-2: a copy in the memory of the caller's node comes first, and a shared store last."""
+    if step.cut_off or _names_copy(step):
         return
-    require(answer.group == waiter.group, "WAIT-1", "a wait ends with another group")
-    is_new = waiter is step.event
-    waiter = evolve(waiter, group=resolve_chunk(step.after, waiter.group, waiter.copy))
-    is_foreign = is_new and step.is_foreign(waiter.group)
-    has_group = waiter.want not in ("drained", "purged")
-    outcome = "gone" if is_foreign and has_group else _find_outcome(step.after, waiter)
-    if waiter.want == "loaded" and not outcome:
-        is_loaded = any(not copy.store for copy in list_readable(step.after, waiter.group))
-        is_loaded &= not any(
-            c.store and c.node == waiter.node for c in step.after.copies[waiter.group]
-        )
-        outcome = answer.outcome if is_loaded or answer.outcome != "loaded" else ""
-        if answer.outcome == "failed" and is_new:
-            state, readable = step.after, list_readable(step.after, waiter.group)
-            is_healthy = all(
-                node.alive and node.stores and not state.links[name].symptoms
-                for name, node in state.nodes.items()
+    near = _get_near_node(step)
+    for route in _list_routes(step):
+        nodes = [copy.node for copy in _list_in_memory(step.after, route.group)]
+        if nodes and route.node != near:
+            require(near not in nodes, "ROUTE-2", "{} passes over {}", route, near)
+            require(route.address, "ROUTE-2", "{} passes over a copy in memory", route)
+
+
+@on_response(*WITH_ROUTES)
+def check_route_prefers_callers_host(step: Step) -> None:
+    """ROUTE-2: without load or faults, a route stays on a host that has the data in memory."""
+    state = step.after
+    if not step.host or step.cut_off or _names_copy(step):
+        return
+    for route in _list_routes(step):
+        hosts = [state.nodes[copy.node].host for copy in _list_in_memory(state, route.group)]
+        if step.host in hosts and route.node != _get_near_node(step) and _is_calm(state, route):
+            require(
+                state.nodes[route.node].host == step.host, "ROUTE-2", "{} leaves its host", route
             )
-            can_load = (
-                state.nodes
-                and is_healthy
-                and readable
-                and not any(c.store and c.node == waiter.node for c in state.copies[waiter.group])
-            )
-            require(not can_load, "WAIT-1", "a load fails without an attempt")
-    is_due = waiter.timeout_ms <= 0 if is_new else waiter.due <= step.now
-    if is_due and step.before.progress != step.after.progress and step.before.deferred:
-        return  # an expired wait is answered before the commands that its tick resumes
-    is_right = answer.outcome == (outcome or ("timeout" if is_due else ""))
-    require(is_right, "WAIT-1", f"a wait for {waiter.want} ends with {answer.outcome}")
-    group = step.after.groups.get(waiter.group) if has_group and not is_foreign else None
-    shown = (group.state, group.epoch, group.reason) if group else (-1, 0, Reason.NONE)
-    is_right = (answer.state, answer.epoch, answer.reason) == shown or answer.outcome == "timeout"
-    is_explained = bool(answer.waiting_for) == (
-        (waiter.want, answer.outcome) == ("purged", "timeout")
-    )
-    require(is_right and is_explained, "WAIT-1", f"{answer}")
 
 
-def check_response(step: Step, answer: Any) -> None:
-    runs.check_head_request(step, answer)
-    named, step = getattr(answer, "group", None), runs.widen_step(step, answer)
-    answer = step.answer
-    check_tenant(step, answer)
-    after, body = step.after, step.event
-    possible = (*get_command_entry(body).responses, answers.Refused, answers.CommandCancelled)
-    require(type(answer) in possible, "ANSWER-1", "a response does not fit its request")
-    revision = getattr(answer, "revision", after.meta.revision)
-    require(revision == after.meta.revision, "LIN-1", "{} is misdated", answer)
-    routes = getattr(answer, "routes", [answer.route] if hasattr(answer, "route") else [])
-    used = [route.group for route in routes if getattr(body, "touch", getattr(body, "pin", True))]
-    for group in [answer.group] if isinstance(answer, answers.Referred | answers.Created) else used:
-        require(after.access.get(group, (0, 0))[1] == step.now, "TTL-1", "a use is not recorded")
-    for route in routes:
-        _check_route_choice(step, route)
-    if (
-        session := answer.session
-        if isinstance(answer, answers.SessionOpened | answers.KeptAlive)
-        else step.session
-    ):
-        is_renewed = after.session_due[session] == step.now + after.sessions[session].lease_ms
-        require(is_renewed or step.before.deferred, "LEASE-2", "a request renews no lease")
-    queued = {
-        key for key in after.prefetches if after.prefetches[key] != step.before.prefetches.get(key)
-    }
-    near = getattr(body, "near", getattr(body, "node", None))
-    near = near if near in after.nodes else ""
-    require(all(node == near for _, node in queued), "ROUTE-2", "{} prefetches to {}", body, queued)
-    if hasattr(answer, "routes"):
-        _check_prefetch(step, routes)
-    if type(step.event) is commands.Pin and type(answer) is answers.Refused:
-        places = {copy.node for copy in list_readable(after, body.group)}
-        if (
-            places
-            and places <= after.unreachable_stores.keys()
-            and answer.refusal.reason == "Unreadable"
-            and after.groups[body.group].state is REMOTE
-        ):
-            require(body.group in after.sought, "REPL-2", "a demand for a lost store is not noted")
-    if routes and not used:
-        require(after.access == step.before.access, "TTL-1", "a lookup counts as a use")
-    if type(answer) is answers.Refused:
-        check_advice(step, answer.refusal)
-    if type(answer) is answers.PrefixPinned:
-        refusals.check_skipped_groups(step, answer)
-        old, new = (each.counters.get("pins_missed", 0) for each in (step.before, after))
-        is_cut = (
-            after.holding.get(after.sessions[step.session].owner) == step.config.session_holds_max
-        )
-        missed = 0 if is_cut else len(body.groups) - len(routes)
-        require(new - old == missed, "QUERY-2", f"{missed} misses are counted as {new - old}")
-    if type(answer) is answers.PurgeAccepted:
-        purge = after.purges[answer.purge]
-        require(not (purge.last or purge.gone), "PURGE-2", "a repeated purge spares newer data")
-    if type(answer) is answers.Created:
-        _check_write_rate(step, body.spec)
-    if isinstance(answer, answers.Created | answers.Joined) and body.promise:
-        waiter = after.waiters.get((after.sessions[step.session].client, body.promise))
-        is_full = len(after.waiters) >= step.config.waiters_max
-        is_right = waiter and (waiter.group, waiter.copy) == (named, answer.copy)
-        is_told = any(getattr(r.message, "token", "") == body.promise for r in step.ready.reply)
-        require(is_right or is_full or is_told, "WAIT-1", "a put will not be notified")
-        due = step.now + min(body.write_ms or step.config.write_ms, step.config.write_ms)
-        require(
-            is_full or not waiter or waiter.due >= due, "WAIT-1", "a notification expires early"
-        )
+@on_response(*WITH_ROUTES)
+def check_other_hosts_are_fallbacks(step: Step) -> None:
+    """ROUTE-2: replicas in memory share the reads, but only local ones if the route is local."""
+    local = [
+        name for name, node in step.after.nodes.items() if step.host and node.host == step.host
+    ]
+    for route in _list_routes(step):
+        is_local = route.node in local and route.tier < Tier.SSD
+        for replica in route.replicas:
+            if replica.tier < Tier.SSD:
+                is_far = is_local and replica.node not in local
+                require(replica.is_fallback == is_far, "ROUTE-2", "{} has wrong fallbacks", route)
 
 
-def _check_prefetch(step: Step, routes: Any) -> None:
-    """TIER-1: a chain lookup prefetches the chunks before its first miss, and a prefetch all."""
-    body, wanted = step.event, list(routes) * getattr(step.event, "prefetch", False)
-    if body.chain and getattr(body, "touch", True):
-        pairs = takewhile(
-            lambda pair: pair[0].group == pair[1], zip(routes, body.groups, strict=False)
-        )
-        usable = [route for route, _ in pairs]
-        hits = [each.counters.get("prefix_hits", 0) for each in (step.before, step.after)]
-        require(
-            hits[1] - hits[0] == len(usable) * body.counted,
-            "QUERY-2",
-            f"{len(usable)} hits are miscounted",
-        )
-        wanted += usable
+@on_response(*WITH_ROUTES)
+def check_route_lists_replicas(step: Step) -> None:
+    """ROUTE-2: a route lists each copy in memory, and the files too if copies were promised."""
+    state = step.after
+    if step.cut_off and not _names_copy(step):
+        return
+    for route in _list_routes(step):
+        if not route.address:
+            continue
+        owed = _list_in_memory(state, route.group)
+        if state.groups[route.group].wanted_copies > 1 and _is_calm(state, route):
+            owed = list_readable(state, route.group)
+        listed = [route.copy] + [replica.copy for replica in route.replicas]
+        for copy in owed:
+            require(copy.store or copy.id in listed, "ROUTE-2", "{} omits a replica", route)
+
+
+def _list_routes(step: Step) -> list[answers.Route]:
+    return list(step.answer.routes) if type(step.answer) in LOOKUPS else [step.answer.route]
+
+
+def _list_in_memory(state: DirectoryState, group: GroupId) -> list[Copy]:
+    copies = list_readable(state, group)
+    return [copy for copy in copies if not copy.store and get_tier(state, copy) < Tier.SSD]
+
+
+def _names_copy(step: Step) -> bool:
+    return getattr(step.event, "copy", NO_COPY) != NO_COPY
+
+
+def _get_near_node(step: Step) -> str:
+    return getattr(step.event, "near", getattr(step.event, "node", ""))
+
+
+def _is_calm(state: DirectoryState, route: answers.Route) -> bool:
+    """Return whether neither read load nor a node's fault can have steered a route."""
+    is_hot = any(route.group in node.rates for node in state.read_rates.values())
+    return not is_hot and not any(link.symptoms for link in state.links.values())
+
+
+@on_response()
+def check_load_goes_to_callers_node(step: Step) -> None:
+    """ROUTE-2: a load from a shared store is queued for the caller's node, if that is known."""
+    for key, queue in step.after.prefetches.items():
+        if queue != step.before.prefetches.get(key):
+            _, node = key
+            near = _get_near_node(step)
+            expected = near if near in step.after.nodes else ""
+            require(node == expected, "ROUTE-2", "{} prefetches to {}", step.event, node)
+
+
+@on_response(*LOOKUPS)
+def check_lookup_prefetches_files(step: Step) -> None:
+    """TIER-1: a chain lookup prefetches the files before its first miss, and a prefetch all."""
+    wanted = list(_iter_routes_to_prefetch(step.event, step.answer.routes))
     hinted = {copy for hint in step.list_sent(orders.Prefetch) for copy in hint.copies}
     files = {route.copy for route in wanted if route.address and route.tier >= Tier.SSD}
-    is_right = files <= hinted <= {route.copy for route in wanted}
-    require(is_right, "TIER-1", f"{body} prefetches {sorted(hinted)}")
-
-
-def check_advice(step: Step, refusal: Refusal) -> None:
-    """REFUSE-2: a refusal names what is in the way, and says when a retry can succeed."""
-    refusals.check_details(step, refusal)
-    state, key = step.before, getattr(getattr(step.event, "spec", step.event), "group", None)
-    group, retry_ms = state.groups.get(key), step.config.retry_after_ms  # type: ignore[arg-type]
-    if group and refusal.reason == "MoveTooSoon":
-        retry_ms = max(1, group.move_after - step.now)
-    if refusal.reason in TRANSIENT and refusal.check not in LASTING_CHECKS:
-        is_paced = (
-            refusal.reason == "NoSpace" and refusal.retry_after_ms > 0 and bool(state.tenants)
-        )
-        require(
-            refusal.retry_after_ms == retry_ms or is_paced,
-            "REFUSE-2",
-            f"{refusal} needs {retry_ms} ms",
-        )
-    if group and refusal.reason in ("Pinned", "Referenced", "MoveInProgress"):
-        targets: list[Any] = [
-            k for k, v in state.groups.items() if {*v.spec.chunks} & {*group.spec.chunks}
-        ]
-        if refusal.reason != "Referenced":
-            targets = [copy.id for key in targets for copy in state.copies[key]]
-        holds = [
-            f"{hold.session}.{hold.sequence}."
-            for each in targets
-            for hold in state.holders.get(each, ())
-        ]
-        named = [str(group.target)] if refusal.reason == "MoveInProgress" else holds
-        require(
-            any(each in refusal.holder for each in named), "REFUSE-2", f"{refusal} omits {named}"
-        )
-
-
-def _check_route_choice(step: Step, route: answers.Route) -> None:
-    """ROUTE-2: a route prefers the caller's node and host, and lists the others in memory."""
-    state, body = step.after, step.event
-    nodes = {
-        copy.id: copy.node
-        for copy in list_readable(state, route.group)
-        if not copy.store and state.hints.get(copy.id, copy.tier) < Tier.SSD
-    }
-    near = getattr(body, "near", getattr(body, "node", ""))
-    if step.cut_off and getattr(body, "copy", NO_COPY) == NO_COPY:
-        is_right: object = route.node not in step.cut_off or set(nodes.values()) <= set(
-            step.cut_off
-        )
-        require(is_right, "ROUTE-2", f"{route} passes over a copy that the caller can reach")
-        return
-    if getattr(body, "copy", NO_COPY) == NO_COPY and nodes:
-        is_right = route.node == near or (route.address and near not in nodes.values())
-        require(is_right, "ROUTE-2", f"{route} is not the best for {near!r}")
-    is_quiet = not any(route.group in each.rates for each in state.read_rates.values())
-    is_healthy = not any(link.symptoms for link in state.links.values())
-    if is_quiet and is_healthy and route.address:
-        copies = [copy for copy in list_readable(state, route.group) if not copy.store]
-        far = {c.id for c in copies if not step.host or state.nodes[c.node].host != step.host}
-        far = far if nodes.keys() - far else set()
-        best = min(copies, key=lambda copy: (copy.node != near, copy.id in far, copy.role, copy.id))
-        is_named = getattr(body, "copy", NO_COPY) != NO_COPY
-        require(is_named or route.copy == best.id, "ROUTE-2", "a route passes over the owner")
-        # A replica on SSD is only a fallback, and only for a group with promised copies.
-        files = {c.id for c in copies if c.id not in (route.copy, *nodes)}
-        files = files if state.groups[route.group].wanted_copies > 1 else set()
-        # So are the copies on other hosts, if the caller's host has the data in memory.
-        files |= far & nodes.keys() if route.copy in nodes.keys() - far else set()
-        fallbacks = {each.copy for each in route.replicas if each.is_fallback}
-        require(fallbacks == files, "ROUTE-2", "a route has the wrong fallbacks")
-    listed = {route.copy, *[each.copy for each in route.replicas]}
-    require(nodes.keys() <= listed or not route.address, "ROUTE-2", f"{route} omits a replica")
-
-
-def check_tenant(step: Step, answer: Any) -> None:
-    """TENANT-1: another tenant's group is unknown, and other tenants' settings are off limits."""
-    body = step.event
-    subject = getattr(body, "spec", body)
-    owner = getattr(getattr(subject, "key", subject), "tenant", step.tenant)
-    match answer:
-        case answers.Refused() | answers.Explained():
-            return
-        case answers.Listed(lines):
-            is_scoped = not any(step.is_foreign(line.group) for line in lines)
-        case answers.Located(_, missing):
-            is_scoped = all(each.state < 0 for each in missing if step.is_foreign(each.group))
-        case answers.StatusReport():
-            listed: list[Any] = [*answer.limits, *answer.purges, *answer.hottest]
-            is_scoped = all(each.tenant in (step.tenant, "*") for each in listed)
-        case answers.SessionOpened(session):
-            is_scoped = step.after.sessions[session].name in ("", f"{step.tenant}/{body.name}")
-        case answers.Awaited():
-            is_scoped = answer.state < 0 or not step.is_foreign(answer.group)
-        case _:
-            is_scoped = not (
-                isinstance(body, commands.Drain | commands.DrainRuns | commands.SetLimits)
-                or owner != step.tenant
-                or step.is_foreign(getattr(subject, "group", GroupId(b"")))
-            )
-    require(is_scoped or not step.tenant, "TENANT-1", "a tenant reaches beyond its own groups")
-
-
-def _check_write_rate(step: Step, spec: commands.Spec) -> None:
-    """LIMIT-1: a put starts in its turn, and delays the next by its size, after 100 ms of burst."""
-    before, tenant = step.before, spec.key.tenant
-    limits = [before.tenants[name] for name in (tenant, "*") if name in before.tenants]
-    if rate := next((each.write_bytes_per_s for each in limits if each.write_bytes_per_s), 0):
-        turn_ms = before.tickets.get((tenant, spec.group))
-        if turn_ms is None:
-            turn_ms = max(before.paced.get(tenant, 0) // 10**6, step.now - 100)
-            next_ms = step.after.paced.get(tenant, 0) // 10**6
-            require(
-                next_ms >= turn_ms + spec.size_bytes * 1000 // rate,
-                "LIMIT-1",
-                "a put is not charged",
-            )
-        require(turn_ms <= step.now, "LIMIT-1", "a put starts before its turn")
-
-
-def _find_outcome(state: DirectoryState, waiter: Waiter | commands.Await) -> str:
-    """Return how a wait must end in this state, or "" if it must go on."""
-    group, want = state.groups.get(resolve_chunk(state, waiter.group, waiter.copy)), waiter.want
-    if want == "drained":
-        return "" if waiter.node in state.copies_at else want
-    if want == "purged":
-        return want if waiter.node not in state.purges or state.purges[waiter.node].gone else ""
-    if group is None or (want == "gone" and group.state is EVICTED):
-        return "gone"
-    if want == "settled":
-        is_moving = group.state.name.startswith("MIGRATING")
-        return "" if is_moving and waiter.copy in (NO_COPY, group.target) else want
-    if want != "readable":
-        return ""
-    if any(waiter.copy in (NO_COPY, copy.id) for copy in list_readable(state, group.id)):
-        return want
-    coming = [copy.id for copy in state.copies[group.id] if copy.role not in (RETIRING, FREEING)]
-    return (
-        "gone"
-        if group.state in (EVICTING, EVICTED) or waiter.copy not in (NO_COPY, *coming)
-        else ""
+    require(files <= hinted, "TIER-1", "{} does not prefetch {}", step.event, files)
+    require(
+        hinted <= {route.copy for route in wanted}, "TIER-1", "a needless prefetch of {}", hinted
     )
+
+
+def _iter_routes_to_prefetch(lookup: Any, routes: list[answers.Route]) -> Iterator[answers.Route]:
+    if getattr(lookup, "prefetch", False):
+        yield from routes
+    elif lookup.chain and getattr(lookup, "touch", True):
+        for route, group in zip(routes, lookup.groups, strict=False):
+            if route.group != group:
+                return
+            yield route
+
+
+@on_response(commands.Pin)
+def check_demand_for_lost_store_is_noted(step: Step) -> None:
+    """REPL-2: a pin that fails because no node reaches a store starts the time to give it up."""
+    state = step.after
+    group = step.event.group
+    if step.refusal and step.refusal.reason == "Unreadable":
+        places = {copy.node for copy in list_readable(state, group)}
+        is_cut_off = places and places <= state.unreachable_stores.keys()
+        if is_cut_off and state.groups[group].state is REMOTE:
+            require(group in state.sought, "REPL-2", "a demand for a lost store is not noted")
+
+
+@on_response(answers.PurgeAccepted)
+def check_repeated_purge_starts_again(step: Step) -> None:
+    """PURGE-2: an accepted purge starts with its first pass, even if it has run before."""
+    purge = step.after.purges[step.answer.purge]
+    require(not (purge.last or purge.gone), "PURGE-2", "a repeated purge spares newer data")
+
+
+@on_response(answers.Created)
+def check_put_keeps_write_rate(step: Step) -> None:
+    """LIMIT-1: a put starts in its turn, uses it up, and delays its tenant's next by its size."""
+    spec = step.event.spec
+    tenant = spec.key.tenant
+    require(
+        (tenant, step.answer.group) not in step.after.tickets, "LIMIT-1", "a put keeps its turn"
+    )
+    rate = step.find_write_rate(tenant)
+    if not rate:
+        return
+    # A put that was told to wait has a ticket, and was charged then.
+    turn_ms = step.before.tickets.get((tenant, spec.group))
+    if turn_ms is None:
+        turn_ms = max(step.before.paced.get(tenant, 0) // NS_PER_MS, step.now - BURST_MS)
+        next_ms = step.after.paced.get(tenant, 0) // NS_PER_MS
+        cost_ms = spec.size_bytes * 1000 // rate
+        require(next_ms >= turn_ms + cost_ms, "LIMIT-1", "a put is not charged")
+    require(turn_ms <= step.now, "LIMIT-1", "a put starts before its turn")

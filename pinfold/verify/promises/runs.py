@@ -1,76 +1,85 @@
-"""The promises about runs that need the directory's records: their length and their heads."""
+"""The rules about runs that need the directory's records: their length and their heads."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from pinfold.core import answers, commands
-from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers.runs import find_existing_group
-from pinfold.core.directory.records.capacity import can_accept_copies
+from pinfold.core.directory.handlers.runs import QUOTA_DIVISOR, find_existing_group
 from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import SLOT_BYTES
-from pinfold.core.limits import limits_of
-from pinfold.verify.promises.step import Step, require
+from pinfold.core.ids import SLOT_BYTES, NodeName
+from pinfold.verify.promises.records import is_in_service
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import Step, on_part, on_query
 from pinfold.verify.reference.runs import widen_answer, widen_request
 
 
-def widen_step(step: Step, answer: Any) -> Step:
-    """Return a step whose request and response name whole groups, which the model has checked."""
+def widen_step(step: Step) -> Step:
+    """Return a step whose request and response name whole groups, and not chunks of runs.
+
+    The directory's own functions choose the groups. The reference model checks that choice.
+    """
     if not step.before.runs_of:
-        return evolve(step, answer=answer)
+        return step
     wide = widen_request(step.event, partial(resolve_chunk, step.before), step.knows_runs)
     if type(wide) is commands.Create and step.knows_runs:
         group = find_existing_group(step.before, wide.spec.group) or wide.spec.group
         wide = evolve(wide, spec=evolve(wide.spec, group=group))
-    return evolve(
-        step, event=wide, answer=widen_answer(answer, step.event, wide, step.after.groups)
-    )
+    answer = widen_answer(step.answer, step.event, wide, step.after.groups)
+    return evolve(step, event=wide, answer=answer)
 
 
-def check_length(step: Step) -> None:
-    """RUN-3: a run is split exactly if it exceeds a limit of a node or of its tenant."""
-    put, state, refusal = step.event, step.before, getattr(step.answer, "refusal", None)
-    if type(put) is not commands.Create or not put.spec.members:
+@on_part(commands.Create)
+def check_run_is_split_at_limit(step: Step) -> None:
+    """RUN-3: a run is split exactly if it exceeds a limit, and at the length that fits."""
+    spec = step.event.spec
+    refusal = step.refusal
+    if not spec.members or (refusal and refusal.check != "run_length"):
         return
-    ctx, tenant = StepContext(state, step.config, step.now), put.spec.key.tenant
-    nodes = [name for name in state.nodes if can_accept_copies(ctx, name)]
-    nodes = [put.node] if put.node in nodes and put.copies < 2 else nodes
-    limits = [put.spec.slots, *[state.links[name].run_slots for name in nodes]]
-    if quota := step.find_quota(tenant):
-        limits.append(quota * step.config.high // (1_000 * max(4, put.copies)))
-    if rate := limits_of(state.tenants, tenant).write_bytes_per_s:
-        limits.append(rate // SLOT_BYTES)
+    length = len(spec.members)
+    if refusal:
+        require(int(refusal.holder) < length, "RUN-3", "a run that fits is split")
+        length = int(refusal.holder)
+    state = step.before
+    in_service = [name for name in state.nodes if is_in_service(state, name)]
+    # The directory may or may not avoid a node that reports a fault.
+    healthy = [name for name in in_service if not state.links[name].symptoms]
+    choices = [in_service, healthy] + [[*healthy, name] for name in in_service]
+    fitting = {_count_fitting_chunks(step, nodes) for nodes in choices}
+    require(length in fitting, "RUN-3", "{} chunks fit a run, not {}", fitting, length)
+
+
+def _count_fitting_chunks(step: Step, nodes: list[NodeName]) -> int:
+    put = step.event
+    state = step.before
     if state.has_older_standby or state.draining_runs is not None:
-        limits.append(0)
-    count = len(put.spec.members)
-    fitting = min(limits) // (put.spec.slots // count or 1)
-    if refusal is None or refusal.check == "run_length":
-        told = int(refusal.holder) if refusal else count
-        is_right = told == fitting and bool(refusal) == (fitting < count)
-        require(is_right, "RUN-3", f"{fitting} of {count} chunks fit a run, not {told}")
+        return 0
+    if put.node in nodes and put.copies < 2:
+        nodes = [put.node]
+    limits: list[int] = [put.spec.slots] + [state.links[name].run_slots for name in nodes]
+    if quota := step.find_quota(put.spec.key.tenant):
+        limits.append(quota * step.config.high // (1000 * max(QUOTA_DIVISOR, put.copies)))
+    if rate := step.find_write_rate(put.spec.key.tenant):
+        limits.append(rate // SLOT_BYTES)
+    chunk_slots: int = max(1, put.spec.slots // len(put.spec.members))
+    return min(limits) // chunk_slots
 
 
-def check_head_request(step: Step, answer: Any) -> None:
-    """EVICT-2: a prompt that first branches off in a run's first half gets its head copied."""
-    if not isinstance(answer, answers.Located | answers.PrefixPinned):
-        return
-    lookup, state, routes = step.event, step.before, answer.routes
-    if head := answer.head:
-        chunks = state.groups[head.run].spec.members
-        is_right = chunks != head.spec.members == chunks[: len(head.spec.members)]
-        is_right &= head.copies == state.groups[head.run].wanted_copies
-        require(is_right and head.run in [each.run for each in routes], "EVICT-2", "a wrong head")
-    elif routes and routes[-1].run and lookup.chain and getattr(lookup, "touch", True):
-        run, rest = state.groups[routes[-1].run], lookup.groups[len(routes) :]
-        is_due = (
-            lookup.prefix
-            and rest
-            and rest[0] not in (*run.spec.members, *state.groups, *state.runs_of)
-            and routes[-1].group in run.spec.members[: len(run.spec.members) // 2]
-            and len({*lookup.groups}) == len(lookup.groups)
+@on_part(answers.PrefixPinned)
+@on_query(answers.Located)
+def check_head_to_copy_starts_its_run(step: Step) -> None:
+    """EVICT-2: a lookup asks to copy only the start of a run that it found, with its copies."""
+    if head := step.answer.head:
+        require(
+            head.run in [route.run for route in step.answer.routes],
+            "EVICT-2",
+            "the head of another run",
         )
-        is_excused = run.id in state.partial_hits or run.leaving or state.restored
-        require(not is_due or is_excused or not state.may_add_runs, "EVICT-2", "a dead tail stays")
+        run = step.before.groups[head.run]
+        length = len(head.spec.members)
+        require(length < len(run.spec.members), "EVICT-2", "a head is its whole run")
+        require(
+            head.spec.members == run.spec.members[:length], "EVICT-2", "a head has other chunks"
+        )
+        require(head.copies == run.wanted_copies, "EVICT-2", "a head loses its promised copies")

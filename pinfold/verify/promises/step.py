@@ -1,35 +1,48 @@
-"""One directory step, and facts derived from its records without the directory's own code."""
+"""One step of the directory as its rules see it, and the points at which they are checked."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from attrs import define
 
-from pinfold.core import commands, effects
+from pinfold.core import answers, commands, effects, orders
+from pinfold.core.directory.records.capacity import SPILL_WATERMARKS
 from pinfold.core.directory.records.members import resolve_chunk
-from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, GroupRecord
+from pinfold.core.directory.state import Copy, DirectoryConfig, DirectoryState, Group, GroupRecord
 from pinfold.core.effects import Ready
-from pinfold.core.errors import InvariantViolation
+from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import AUTHORITATIVE, REPLICA, GroupId
-from pinfold.core.plain import PlainError, pack, unpack
+from pinfold.core.ids import INCOMING, SLOT_BYTES, CopyId, GroupId, NodeName
+from pinfold.verify.promises.records import count_withheld_slots, get_link
+from pinfold.verify.promises.rules import RuleSet
 from pinfold.verify.reference.view import is_conflict
 
-
-def require(condition: object, invariant: str, message: str, *values: object) -> None:
-    """Raise unless `condition` holds. Only then do the `values` fill each `{}` of the message."""
-    if not condition:
-        raise InvariantViolation(invariant, message.format(*values) if values else message)
+SPILL_HIGH, SPILL_LOW = SPILL_WATERMARKS
 
 
-@define
+class Transition(NamedTuple):
+    """One change of a group's record. `old` is None if the record is new."""
+
+    old: GroupRecord | None
+    new: GroupRecord
+
+
+class CopyChange(NamedTuple):
+    """One copy across a transition, with its group after it. `old` is None if the copy is new."""
+
+    group: Group
+    old: Copy | None
+    new: Copy
+
+
+@define(slots=False)
 class Step:
     """A step, or the part of one that applies a single command.
 
     `event` is a directory event, or the body of the command that `session` sent and that got
-    `answer`. It is None for the work between two commands.
+    `answer`. It is None for the work between two commands. `ready` has the outputs.
     """
 
     config: DirectoryConfig
@@ -37,6 +50,7 @@ class Step:
     after: DirectoryState
     event: Any
     tenant: str
+    """The tenant of the caller's access key, or "" if the key is not restricted."""
     ready: Ready
     session: Any = None
     answer: Any = None
@@ -46,8 +60,68 @@ class Step:
     host: str = ""
 
     @property
+    def kinds(self) -> tuple[type, ...]:
+        return type(self.event), type(self.answer)
+
+    @property
     def now(self) -> int:
         return self.after.meta.clock_ms
+
+    @property
+    def refusal(self) -> Refusal | None:
+        return self.answer.refusal if type(self.answer) is answers.Refused else None
+
+    @property
+    def named_group(self) -> Any:
+        """The ID of the group that the request names, or None."""
+        subject = getattr(self.event, "spec", self.event)
+        return getattr(subject, "group", None)
+
+    @property
+    def named_spec(self) -> commands.Spec:
+        """The spec of a put, or of the recorded group that the request names."""
+        return getattr(self.event, "spec", None) or self.before.groups[self.named_group].spec
+
+    @property
+    def facts(self) -> tuple[Any, ...]:
+        """The facts in a node's report or heartbeat."""
+        return getattr(self.event, "facts", ())
+
+    @cached_property
+    def transitions(self) -> list[Transition]:
+        """Each single change of a group, in order."""
+        found = []
+        latest: dict[GroupId, GroupRecord | None] = {}
+        for table, key, new in self.ready.persist:
+            if table != effects.GROUPS:
+                continue
+            if key not in latest and key in self.before.groups:
+                latest[key] = GroupRecord(self.before.groups[key], self.before.copies[key])
+            old = latest.get(key)
+            latest[key] = new
+            if new and not (old and (old.group, old.copies) == (new.group, new.copies)):
+                found.append(Transition(old, new))
+        return found
+
+    @cached_property
+    def updates(self) -> list[tuple[GroupRecord, GroupRecord]]:
+        """The transitions of records that already existed."""
+        return [(old, new) for old, new in self.transitions if old]
+
+    @cached_property
+    def copy_changes(self) -> list[CopyChange]:
+        """Each copy that is on record after a transition."""
+        found = []
+        for old, new in self.transitions:
+            earlier = {copy.id: copy for copy in old.copies} if old else {}
+            found += [CopyChange(new.group, earlier.get(copy.id), copy) for copy in new.copies]
+        return found
+
+    @cached_property
+    def reservations(self) -> list[tuple[Group, Copy]]:
+        """The new copies that are yet to be written or transferred, with their groups."""
+        changes = self.copy_changes
+        return [(group, new) for group, old, new in changes if not old and new.role is INCOMING]
 
     def is_foreign(self, group: GroupId) -> bool:
         record = self.before.groups.get(resolve_chunk(self.before, group))
@@ -64,12 +138,30 @@ class Step:
     def find_quota(self, tenant: str) -> int:
         """Return a tenant's quota in slots, or 0 for none."""
         quotas = dict(self.config.quotas)
-        quotas |= {
-            name: each.quota_bytes // 4096
-            for name, each in self.before.tenants.items()
-            if each.quota_bytes
-        }
+        for name, limits in self.before.tenants.items():
+            if limits.quota_bytes:
+                quotas[name] = limits.quota_bytes // SLOT_BYTES
         return quotas.get(tenant, quotas.get("*", 0))
+
+    def find_write_rate(self, tenant: str) -> int:
+        """Return a tenant's write limit in bytes per second, or 0 for none."""
+        for name in tenant, "*":
+            limits = self.before.tenants.get(name)
+            if limits and limits.write_bytes_per_s:
+                return limits.write_bytes_per_s
+        return 0
+
+    def find_capacity(self, state: DirectoryState, location: NodeName) -> int:
+        """Return the usable slots of a node or store. Its limit on copies is not considered."""
+        if node := state.nodes.get(location):
+            return max(0, node.capacity - count_withheld_slots(get_link(state, location)))
+        return sum(store.capacity for store in self.config.stores if store.name == location)
+
+    def is_near_copy_limit(self, state: DirectoryState, location: NodeName) -> bool:
+        """Return whether a location may count as full because of the number of its copies."""
+        node = state.nodes.get(location)
+        limit = node.copies_max if node else self.config.scan_objects_max
+        return 0 < limit <= 2 * len(state.copies_at.get(location, ()))
 
     def list_puts(self) -> list[commands.Spec]:
         """Return the specs of the puts that this step brings, and of those that wait for space."""
@@ -81,49 +173,28 @@ class Step:
     def list_sent(self, *kinds: type) -> list[Any]:
         return [send.message for send in self.ready.send if isinstance(send.message, kinds)]
 
-    def iter_transitions(self) -> Iterator[tuple[GroupRecord | None, GroupRecord]]:
-        """Yield a group's record before and after each single transition, in order."""
-        latest: dict[GroupId, GroupRecord | None] = {}
-        for table, key, new in self.ready.persist:
-            if table == effects.GROUPS:
-                group = self.before.groups.get(key)
-                old = latest.get(
-                    key, GroupRecord(group, self.before.copies[key]) if group else None
-                )
-                latest[key] = new
-                if new and not (old and (old.group, old.copies) == (new.group, new.copies)):
-                    yield old, new
+    def list_orders(self, *kinds: type) -> list[Any]:
+        return [order.body for order in self.list_sent(orders.Order) if type(order.body) in kinds]
+
+    def list_ordered_copies(self, *kinds: type) -> list[CopyId]:
+        return [order.copy for order in self.list_orders(*kinds)]
 
 
-def list_readable(state: DirectoryState, group: GroupId) -> list[Copy]:
-    copies = state.copies.get(group, ())
-    return [copy for copy in copies if copy.role in (AUTHORITATIVE, REPLICA) and not copy.absent]
-
-
-def is_held(state: DirectoryState, group: GroupId) -> bool:
-    return group in state.referred or any(copy.id in state.pinned for copy in state.copies[group])
-
-
-def check_types(ready: Ready) -> None:
-    """WIRE-1: every field of a message or storage operation has its declared type."""
-    messages = [each.message for each in ready.send] + [each.message for each in ready.reply]
-    _check_encodable([*messages, *ready.transfer])
-
-
-def check_record_types(ready: Ready) -> None:
-    """WIRE-1: the same holds for every stored record."""
-    _check_encodable(
-        [
-            record
-            for table, _, record in ready.persist
-            if record and table not in (effects.META, effects.ANSWERS)
-        ]
-    )
-
-
-def _check_encodable(values: list[Any]) -> None:
-    for value in values:
-        try:
-            unpack(type(value), pack(value))
-        except (PlainError, TypeError, AttributeError, ValueError, KeyError) as error:
-            raise InvariantViolation("WIRE-1", f"{value} is malformed: {error}") from None
+on_step = RuleSet[Step]()
+"""A whole step, with the event as it arrived."""
+on_part = RuleSet[Step]()
+"""Each part of a step: one command with its response, or the work around the commands."""
+on_change = RuleSet[Step]()
+"""Each part that changes a record."""
+on_response = RuleSet[Step]()
+"""Each command or query with its response. Both name whole groups, and not chunks of runs."""
+on_refusal = RuleSet[Step]()
+"""The same for each refusal, including one that a dry run predicts."""
+on_query = RuleSet[Step]()
+"""Each query with its response, as the caller sees them."""
+on_waiting_put = RuleSet[Step]()
+"""A whole step for a put that may wait. `event` is the put, and `answer` is None while it waits."""
+on_protocol = RuleSet[Step]()
+"""Each part, unless the checker omits the protocol between the directory and the nodes."""
+on_node_message = RuleSet[Step]()
+"""The same, for a well-formed registration or message from a node's live incarnation."""

@@ -1,122 +1,203 @@
-"""The promises about shared stores: what a listing leads to, and what transfers teach."""
+"""The rules about shared stores: what a listing leads to, and what a failed load does."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import NamedTuple
+
+from attrs import frozen
 
 from pinfold.core import orders, reports
-from pinfold.core.directory.records.capacity import TRANSFER_MS, TRANSFERS_AT_FIRST, TRANSFERS_MAX
-from pinfold.core.directory.state import SELF_KEY, Copy
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, REPLICA, Reason
-from pinfold.verify.promises.step import Step, require
+from pinfold.core.directory.state import Copy, DirectoryState, OrderedScan, ScanProgress
+from pinfold.core.ids import FREEING, INCOMING, CopyId, NodeName, Reason
+from pinfold.verify.promises.facts import WITH_FACTS, iter_valid_facts
+from pinfold.verify.promises.records import (
+    find_owner,
+    get_group_of,
+    is_awaited,
+    is_readable,
+    list_copies_at,
+)
+from pinfold.verify.promises.rules import require
+from pinfold.verify.promises.step import Step, on_node_message
 
 
-def check_listing(step: Step, fact: reports.StoreScanned) -> None:
-    """INV-1: a whole listing deletes what has no record, and gives up only what was looked up."""
-    before, after, scan = step.before, step.after, step.before.scans.get(fact.store)
-    sent = [each.body for each in step.list_sent(orders.Order)]
-    if not scan or (after.meta.term, scan.node, scan.number) != (
-        fact.term,
-        step.event.node,
-        fact.number,
-    ):
+@frozen
+class Page:
+    """One page of a store's listing, with the objects of all its parts."""
+
+    store: NodeName
+    objects: tuple[CopyId, ...]
+    is_last: bool
+    scan: OrderedScan
+    earlier: ScanProgress | None
+    """What the earlier pages have shown, or None for the first."""
+
+    @property
+    def start(self) -> OrderedScan | ScanProgress:
+        """The order's `number` and the directory's `revision` when the listing began."""
+        return self.earlier or self.scan
+
+    def list_unknown(self, state: DirectoryState) -> list[CopyId]:
+        older = [key for key in self.objects if key.revision <= self.start.revision]
+        return [key for key in older if key not in state.group_of]
+
+    def is_missing(self, copy: Copy) -> bool:
+        """Return whether the listing has ended, and no page has shown a copy."""
+        if not self.is_last or copy.id in self.objects:
+            return False
+        return self.earlier is None or any(copy.id in batch for batch in self.earlier.unseen)
+
+
+@on_node_message(reports.Report)
+def check_only_whole_current_listing_counts(step: Step) -> None:
+    """INV-1: only the latest scan of a store's steward counts, once all its parts are there."""
+    before, after = step.before, step.after
+    if list(map(type, step.facts)) != [reports.StoreScanned]:
+        return
+    (fact,) = step.facts
+    scan = before.scans.get(fact.store)
+    stamp = fact.term, step.event.node, fact.number
+    if not scan or stamp != (after.meta.term, scan.node, scan.number):
         require(
             before.scans == after.scans and not step.ready.persist, "INV-1", "an old listing counts"
         )
         return
     parts = {each.part: each.objects for each in (*scan.received_parts, fact)}
     if len(parts) < fact.parts:
-        is_kept = {each.part for each in after.scans[fact.store].received_parts} == {*parts}
-        require(is_kept and not sent, "INV-1", "a part of a listing counts as the whole")
-        return
-    objects, earlier = sum(parts.values(), ()), scan.listing if fact.page > 1 else None
-    start: Any = earlier or scan
-    unknown = [
-        key for key in objects if key not in before.group_of and key.revision <= start.revision
-    ]
-    is_adopting = before.restored.get(SELF_KEY) not in (None, before.restored.get(fact.store))
-    deleted = [
-        each.copy
-        for each in sent
-        if type(each) is orders.FreeObject and each.copy not in before.group_of
-    ]
-    sought = [key for each in sent if type(each) is orders.Scan for key in each.sought]
-    for key in unknown:
-        is_kept = is_adopting and (key in sought or key in after.group_of)
-        require(is_kept != (key in deleted), "INV-1", f"the unknown object {key} is mishandled")
-    is_clean = not unknown and (earlier is None or earlier.is_clean)
-    clean = before.clean_scans | ({fact.store: start.revision} if is_clean > fact.more else {})
-    require(after.clean_scans == clean, "PURGE-2", f"a listing with {unknown} is noted wrongly")
-    page, later = earlier.page if earlier else 1, after.scans[fact.store].listing
-    page = page if sought else page + 1 if fact.more else 1
-    is_right = (later.page, later.is_clean) == (page, is_clean) if later else page == 1
-    is_urgent = bool(sought or (fact.more and (is_adopting or before.purge_passes)))
-    is_right &= [each.page for each in sent if type(each) is orders.Scan] == [page] * is_urgent
-    require(is_right, "INV-1", f"a listing does not continue at page {page}")
-    require(
-        not (fact.more and is_adopting) or after.restored == before.restored,
-        "COPY-2",
-        "adoption ends early",
-    )
-    for key, group in before.copies_at.get(fact.store, {}).items():
-        (copy,) = [each for each in before.copies[group] if each.id == key]
-        is_missing = key not in objects and not fact.more
-        is_missing &= earlier is None or any(key in each for each in earlier.unseen)
-        is_doubted = (
-            is_missing
-            and copy.role in (AUTHORITATIVE, REPLICA)
-            and before.groups[group].epoch <= start.revision
-        )
-        is_freed = (
-            is_missing and copy.role is FREEING and before.ordered.get(key, 0) <= start.number
-        )
-        is_gone = is_freed or (is_doubted and key in scan.sought)
-        is_right = (key not in after.group_of, key in sought) == (
-            is_gone,
-            is_doubted and not is_gone,
-        )
-        require(is_right, "INV-1", f"a listing of {objects} mishandles {copy}")
-
-
-def check_transfer(step: Step, fact: Any, copy: Copy) -> None:
-    """LIMIT-1, REPL-2: a transfer's duration paces the next, and its result rates the store."""
-    before, after = step.before, step.after
-    copies = before.copies[before.group_of[copy.id]]
-    source = next((each for each in copies if each.role is AUTHORITATIVE), None)
-    if source is None or copy.role is not INCOMING or source.store == copy.store:
-        is_same = (before.transfer_windows, before.unreadable_stores) == (
-            after.transfer_windows,
-            after.unreadable_stores,
-        )
+        kept = {each.part for each in after.scans[fact.store].received_parts}
+        require(kept == set(parts), "INV-1", "a part of a listing is dropped")
         require(
-            is_same or copy.store or (source and source.store),
-            "LIMIT-1",
-            "a peer's transfer rates a store",
+            not step.list_sent(orders.Order), "INV-1", "a part of a listing counts as the whole"
         )
         return
-    node, store = (source.node, copy.node) if copy.store else (copy.node, source.node)
-    window = min(
-        max(TRANSFERS_MAX, step.config.spill_moves_max),
-        before.transfer_windows.get(node, TRANSFERS_AT_FIRST),
-    )
-    took_ms = step.now - copy.due + step.config.move_ms
-    window = (
-        max(2, window * 7 // 8) if took_ms > TRANSFER_MS else window + (2 * took_ms < TRANSFER_MS)
-    )
-    require(
-        after.transfer_windows.get(node) == window, "LIMIT-1", f"{node} needs {window} transfers"
-    )
-    if source.store and getattr(fact, "reason", None) is Reason.LOST:
-        is_expired = before.groups[before.group_of[copy.id]].epoch <= copy.id.revision
-        require(is_expired != (source.id in after.group_of), "REPL-2", f"{fact} leaves {source}")
-    since = None if type(fact) is reports.CopyDone else before.unreadable_stores.get(store)
-    if source.store and getattr(fact, "reason", None) is Reason.FAILED:
-        since = step.now if since is None else since
-        is_held = source.id in before.pinned or before.group_of[copy.id] in before.referred
-        is_over = step.now - since >= step.config.unreadable_limit_ms and not is_held
-        require(
-            is_over == (source.id not in after.group_of), "REPL-2", f"{source} is given up wrongly"
-        )
-    require(
-        after.unreadable_stores.get(store) == since, "REPL-2", f"{store} is failing since {since}"
-    )
+    earlier = scan.listing if fact.page > 1 else None
+    page = Page(fact.store, sum(parts.values(), ()), not fact.more, scan, earlier)
+    check_unknown_object_is_deleted(step, page)
+    check_only_clean_listing_ends_purge(step, page)
+    check_listing_continues(step, page)
+    check_adoption_waits_for_last_page(step, page)
+    check_missing_object_is_looked_up_first(step, page)
+
+
+def _list_sought(step: Step) -> list[CopyId]:
+    return [key for scan in step.list_orders(orders.Scan) for key in scan.sought]
+
+
+def check_unknown_object_is_deleted(step: Step, page: Page) -> None:
+    """INV-1: an object without a record is deleted, unless a restore adopts or examines it."""
+    deleted = step.list_ordered_copies(orders.FreeObject)
+    for key in page.list_unknown(step.before):
+        is_wanted = key in _list_sought(step) or key in step.after.group_of
+        is_kept = is_wanted and is_awaited(step.before, page.store)
+        require(is_kept != (key in deleted), "INV-1", "the unknown object {} is mishandled", key)
+
+
+def check_only_clean_listing_ends_purge(step: Step, page: Page) -> None:
+    """PURGE-2: a store counts as clean exactly after a whole listing without an unknown object."""
+    was_clean = page.earlier is None or page.earlier.is_clean
+    is_clean = was_clean and not page.list_unknown(step.before)
+    expected = dict(step.before.clean_scans)
+    if is_clean and page.is_last:
+        expected[page.store] = page.start.revision
+    require(step.after.clean_scans == expected, "PURGE-2", "{} is noted wrongly", page)
+    if progress := step.after.scans[page.store].listing:
+        require(progress.is_clean == is_clean, "PURGE-2", "{} is noted wrongly", page)
+
+
+def check_listing_continues(step: Step, page: Page) -> None:
+    """INV-1: a listing skips no page, and continues at once for a lookup, a restore or a purge."""
+    number = page.earlier.page if page.earlier else 1
+    if _list_sought(step):  # the same page is repeated with the lookups
+        is_urgent = True
+    elif page.is_last:
+        number = 1
+        is_urgent = False
+    else:
+        number += 1
+        is_urgent = is_awaited(step.before, page.store) or bool(step.before.purge_passes)
+    progress = step.after.scans[page.store].listing
+    require((progress.page if progress else 1) == number, "INV-1", "page {} is not next", number)
+    ordered = [scan.page for scan in step.list_orders(orders.Scan)]
+    require(ordered == ([number] if is_urgent else []), "INV-1", "pages {} are ordered", ordered)
+
+
+def check_adoption_waits_for_last_page(step: Step, page: Page) -> None:
+    """COPY-2: after a restore, a store's objects can be adopted until its listing has ended."""
+    if not page.is_last and is_awaited(step.before, page.store):
+        require(step.after.restored == step.before.restored, "COPY-2", "adoption ends early")
+
+
+def check_missing_object_is_looked_up_first(step: Step, page: Page) -> None:
+    """INV-1: an unlisted object is dropped if it was freed, and else only after a lookup by name.
+
+    A listing proves nothing about an object whose record changed after it began.
+    """
+    state = step.before
+    for copy in list_copies_at(state, page.store):
+        is_gone = False
+        needs_lookup = False
+        if page.is_missing(copy):
+            if copy.role is FREEING:
+                is_gone = state.ordered.get(copy.id, 0) <= page.start.number
+            elif is_readable(copy) and get_group_of(state, copy).epoch <= page.start.revision:
+                is_gone = copy.id in page.scan.sought
+                needs_lookup = not is_gone
+        is_dropped = copy.id not in step.after.group_of
+        require(is_dropped == is_gone, "INV-1", "{} mishandles {}", page, copy)
+        is_sought = copy.id in _list_sought(step)
+        require(is_sought == needs_lookup, "INV-1", "{} mishandles the lookup of {}", page, copy)
+
+
+class Transfer(NamedTuple):
+    """A finished transfer. `failure` is None if it has succeeded."""
+
+    source: Copy
+    target: Copy
+    failure: Reason | None
+
+
+def _find_transfer(step: Step) -> Transfer | None:
+    """Return the transfer whose result is the step's only fact."""
+    if len(step.facts) == 1:
+        for fact, target in iter_valid_facts(step, reports.CopyDone, reports.CopyFailed):
+            source = find_owner(step.before.copies[step.before.group_of[target.id]])
+            if source and target.role is INCOMING:
+                return Transfer(source, target, getattr(fact, "reason", None))
+    return None
+
+
+@on_node_message(*WITH_FACTS)
+def check_object_is_lost_only_with_cause(step: Step) -> None:
+    """REPL-2: a load gives up an object exactly if it is missing, or unheld and long unreadable."""
+    state = step.before
+    load = _find_transfer(step)
+    if load is None or not load.source.store or load.target.store:
+        return
+    group = get_group_of(state, load.source)
+    if load.failure is Reason.LOST:
+        # A load that began before the group's last decision may have read another object.
+        is_lost = group.epoch <= load.target.id.revision
+    elif load.failure is Reason.FAILED:
+        outage_ms = step.now - state.unreadable_stores.get(load.source.node, step.now)
+        has_hold = load.source.id in state.pinned or group.id in state.referred
+        is_lost = outage_ms >= step.config.unreadable_limit_ms and not has_hold
+    else:
+        return
+    is_dropped = load.source.id not in step.after.group_of
+    require(is_dropped == is_lost, "REPL-2", "{} mishandles its source", load)
+
+
+@on_node_message(*WITH_FACTS)
+def check_outage_of_store_is_timed(step: Step) -> None:
+    """REPL-2: a store's outage starts with its first failed read, and ends with any success."""
+    transfer = _find_transfer(step)
+    if transfer is None:
+        return
+    source, target, failure = transfer
+    outages = dict(step.before.unreadable_stores)
+    if failure is None:
+        outages.pop(source.node, None)
+        outages.pop(target.node, None)
+    elif failure is Reason.FAILED and source.store:
+        outages.setdefault(source.node, step.now)
+    require(step.after.unreadable_stores == outages, "REPL-2", "the outages are not {}", outages)

@@ -25,7 +25,7 @@ from pinfold.core.ids import (
     group_id,
 )
 from pinfold.core.reports import Condition
-from pinfold.verify.promises.step import list_readable
+from pinfold.verify.promises.records import list_readable
 from pinfold.verify.reference import require
 from pinfold.verify.simulator.config import STORE
 from pinfold.verify.simulator.model import SPECS

@@ -10,7 +10,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, NodeName, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, NodeConfig
-from pinfold.verify.promises.step import require
+from pinfold.verify.promises.rules import require
 from pinfold.verify.simulator.probes import PROBE
 
 

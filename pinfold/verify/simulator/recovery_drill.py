@@ -17,8 +17,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, REPLICA, CopyId, GroupId, NodeName, Peer, Tier
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.constants import replace_constants
-from pinfold.verify.promises.inventories import is_awaited
-from pinfold.verify.promises.step import list_readable
+from pinfold.verify.promises.records import is_awaited, list_readable
 from pinfold.verify.reference import require
 from pinfold.verify.reference.view import is_selected
 from pinfold.verify.simulator.config import STORE, Rng

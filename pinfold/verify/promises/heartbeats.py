@@ -1,0 +1,228 @@
+"""The rules about what the directory does with a heartbeat, and what it responds."""
+
+from __future__ import annotations
+
+from pinfold.core import orders, reports
+from pinfold.core.directory.records.members import find_chain_group
+from pinfold.core.directory.state import Copy
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import AUTHORITATIVE, LOCAL
+from pinfold.verify.promises.records import (
+    SpaceGrant,
+    SpaceRequest,
+    count_withheld_slots,
+    get_group_of,
+    get_link,
+    get_usage,
+    is_held,
+    is_readable,
+    list_copies_at,
+    list_differing_fields,
+    list_wrong_fields,
+)
+from pinfold.verify.promises.rules import RuleSet, require
+from pinfold.verify.promises.step import Step, on_node_message
+
+on_heartbeat = RuleSet[Step]()
+"""Each heartbeat that renews a lease. `answer` is its `HeartbeatSeen`."""
+
+
+@on_node_message(reports.Heartbeat)
+def check_heartbeat_renews_or_ends_lease(step: Step) -> None:
+    """LEASE-2, ANSWER-1: a last heartbeat ends a lease. Any other renews it, and is answered."""
+    state = step.after
+    name = step.event.node
+    if step.event.last:
+        require(not state.nodes[name].alive, "LEASE-2", "a last heartbeat ends no lease")
+        return
+    responses = step.list_sent(orders.HeartbeatSeen)
+    require(len(responses) == 1, "ANSWER-1", "a heartbeat gets no response")
+    require(state.node_due[name] == step.now + step.config.node_lease_ms, "LEASE-2", "no renewal")
+    require(name not in state.node_leases, "LEASE-2", "a restart would restore an old lease")
+    on_heartbeat.check(evolve(step, answer=responses[0]))
+
+
+@on_heartbeat()
+def check_flush_request_evicts_once(step: Step) -> None:
+    """FLUSH-1: a repeated request for space gets the earlier result, and evicts no more."""
+    name = step.event.node
+    if not _is_new_flush_request(step):
+        earlier = get_link(step.before, name).evicted
+        is_same = step.answer.evicted == earlier == step.after.links[name].evicted
+        require(is_same, "FLUSH-1", "a repeated request evicts again")
+
+
+@on_heartbeat()
+def check_flush_gets_its_space(step: Step) -> None:
+    """FLUSH-1: a stopping node gets what it asks for, a full batch, or all that can be evicted."""
+    if not _is_new_flush_request(step):
+        return
+    request = SpaceRequest(*step.event.evict)
+    grant = SpaceGrant(*step.answer.evicted)
+    require(grant.request == request.id, "FLUSH-1", "{} gets {}", request, grant)
+    evicted = _list_evicted_copies(step)
+    if grant.slots >= request.slots or len(evicted) >= step.config.housekeeping_items:
+        return
+    for copy in list_copies_at(step.before, step.event.node):
+        group = get_group_of(step.before, copy)
+        is_owner = copy.role is AUTHORITATIVE and not copy.absent
+        if is_owner and group.state is LOCAL and not is_held(step.before, group.id):
+            require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
+
+
+@on_heartbeat()
+def check_flush_evicts_no_more_than_asked(step: Step) -> None:
+    """FLUSH-1: the directory evicts what it reports, and less than one group beyond the request."""
+    if not _is_new_flush_request(step):
+        return
+    request = SpaceRequest(*step.event.evict)
+    grant = SpaceGrant(*step.answer.evicted)
+    largest = max([group.spec.slots for group in step.before.groups.values()], default=1)
+    require(grant.slots < request.slots + largest, "FLUSH-1", "{} gets {}", request, grant)
+    if not (step.facts or step.before.deferred):  # these can remove copies too
+        slots = sum(copy.slots for copy in _list_evicted_copies(step))
+        require(grant.slots == slots, "FLUSH-1", "{} evicts {} slots", grant, slots)
+
+
+def _is_new_flush_request(step: Step) -> bool:
+    link = get_link(step.before, step.event.node)
+    return link.ready and SpaceRequest(*step.event.evict).id > SpaceGrant(*link.evicted).request
+
+
+def _list_evicted_copies(step: Step) -> list[Copy]:
+    name = step.event.node
+    kept = {copy.id for copy in list_copies_at(step.after, name) if is_readable(copy)}
+    earlier = filter(is_readable, list_copies_at(step.before, name))
+    return [copy for copy in earlier if copy.id not in kept]
+
+
+@on_heartbeat()
+def check_new_capacity_starts_work(step: Step) -> None:
+    """CAP-2, TIME-1: a change of capacity resumes eviction and drains. No news asks for no tick."""
+    before, after = step.before, step.after
+    name = step.event.node
+    if count_withheld_slots(get_link(before, name)) != count_withheld_slots(after.links[name]):
+        is_noticed = after.alarm_at <= step.now and not after.futile_visits
+        require(is_noticed, "CAP-2", "the new capacity of {} starts no work", name)
+    elif not (step.ready.persist or step.event.reads or before.read_rates or before.deferred):
+        require(after.alarm_at == before.alarm_at, "TIME-1", "a plain heartbeat asks for a tick")
+
+
+@on_heartbeat()
+def check_running_scan_is_not_repeated(step: Step) -> None:
+    """TIME-1: a store's next scan is put off exactly while its steward reports that one runs."""
+    for store, scan in step.before.scans.items():
+        due = step.after.scans[store].due
+        if store in step.event.listing and scan.node == step.event.node:
+            pause_ms = max(step.config.scan_ms, step.config.node_lease_ms)
+            require(due >= step.now + pause_ms, "TIME-1", "a running scan of {} times out", store)
+        else:
+            require(due == scan.due, "TIME-1", "a heartbeat puts off the scan of {}", store)
+
+
+@on_heartbeat()
+def check_heartbeat_is_recorded(step: Step) -> None:
+    """QUERY-2: the directory keeps what a node last reported about itself."""
+    link = step.after.links[step.event.node]
+    names = "tiers", "stuck", "symptoms", "demands", "erased"
+    wrong = list_differing_fields(link, step.event, names)
+    require(not wrong, "QUERY-2", "a heartbeat's {} are ignored", wrong)
+
+
+@on_heartbeat()
+def check_response_has_facts_and_limits(step: Step) -> None:
+    """ORDER-1: the response acknowledges the heartbeat's facts, and has every tenant's limits."""
+    response = step.answer
+    wrong = list_wrong_fields(response, incarnation=step.event.incarnation, heard=step.facts)
+    require(not wrong, "ORDER-1", "{} is wrong: {}", response, wrong)
+    limits = {each.tenant: each for each in response.limits}
+    require(limits == step.after.tenants, "ORDER-1", "{} has other limits", response)
+    require(bool(response.shares) == bool(limits), "ORDER-1", "{} has wrong shares", response)
+
+
+@on_heartbeat()
+def check_inventory_is_requested_when_needed(step: Step) -> None:
+    """INV-1: the directory asks for an inventory exactly if it has none, or an order seems lost."""
+    is_needed = _lacks_inventory(step) or _has_lost_order(step)
+    require(step.answer.inventory == is_needed, "INV-1", "{} gets {}", step.event, step.answer)
+
+
+@on_heartbeat()
+def check_progress_of_orders_is_timed(step: Step) -> None:
+    """INV-1: the time until an order seems lost restarts only with progress, or with a repair."""
+    heartbeat = step.event
+    old = get_link(step.before, heartbeat.node)
+    link = step.after.links[heartbeat.node]
+    seen = heartbeat.number if heartbeat.term == step.after.meta.term else 0
+    require(link.seen == seen, "INV-1", "order {} counts as seen, not {}", link.seen, seen)
+    if not _lacks_inventory(step):
+        since = step.now if seen != old.seen or _has_lost_order(step) else old.seen_at
+        require(link.seen_at == since, "INV-1", "{} does not wait since {}", link, since)
+
+
+def _lacks_inventory(step: Step) -> bool:
+    name = step.event.node
+    has_one = get_link(step.before, name).ready or name in step.before.comparing
+    return not has_one or step.event.term != step.after.meta.term
+
+
+def _has_lost_order(step: Step) -> bool:
+    """Return whether a node has been behind on its orders, without progress, for `repair_ms`."""
+    heartbeat: reports.Heartbeat = step.event
+    old = get_link(step.before, heartbeat.node)
+    # A node cannot be behind on the orders that answer its request for space.
+    state = step.after if step.answer.evicted == old.evicted else step.before
+    is_behind = heartbeat.number < state.numbers.get(heartbeat.node, 0)
+    is_late = old.seen == heartbeat.number and old.seen_at + step.config.repair_ms <= step.now
+    return is_behind and is_late
+
+
+@on_heartbeat()
+def check_node_is_asked_to_erase(step: Step) -> None:
+    """PURGE-2: a node is asked for the latest erasure, but only once all its copies are known."""
+    link = step.after.links[step.event.node]
+    revision = 0
+    if link.ready and not link.has_unknown_copies:
+        revision = max(step.after.erasures.values(), default=0)
+    require(step.answer.erase == revision, "PURGE-2", "{} does not erase {}", step.answer, revision)
+
+
+@on_heartbeat()
+def check_stale_peers_lose_guards(step: Step) -> None:
+    """USE-1: a node is told to release the guards of exactly the peers that were replaced."""
+    nodes = step.after.nodes
+    stale = [
+        (name, incarnation)
+        for name, incarnation in step.event.peers
+        if name in nodes and nodes[name].incarnation > incarnation
+    ]
+    gone = [(notice.node, notice.incarnation) for notice in step.list_sent(orders.PeerGone)]
+    require(gone == stale, "USE-1", "the guards of {} are released, not of {}", gone, stale)
+
+
+@on_heartbeat()
+def check_node_is_warned_of_failing_stores(step: Step) -> None:
+    """ORDER-1: a node learns which of its shared stores a live node cannot read."""
+    state = step.after
+    symptoms = [symptom for name in state.node_due for symptom in state.links[name].symptoms]
+    failing = [symptom.subject for symptom in symptoms if symptom.unreadable]
+    suspects = [store for store in state.nodes[step.event.node].stores if store in failing]
+    require(
+        list(step.answer.suspects) == suspects, "ORDER-1", "a node is not warned of {}", suspects
+    )
+
+
+@on_heartbeat()
+def check_reported_reads_are_uses(step: Step) -> None:
+    """TTL-1, QUERY-2: a read that a node reports restarts its group's TTL, and is counted."""
+    state = step.after
+    for copy, times in step.event.reads:
+        if copy not in state.group_of:
+            continue
+        group = state.groups[state.group_of[copy]]
+        usage = get_usage(state, group.id)
+        require(usage.used_at_ms == step.now, "TTL-1", "a read is no use")
+        require(step.event.node in state.read_rates or not times, "QUERY-2", "reads are no load")
+        has_copied_head = find_chain_group(state, group.spec.chunks[0]) != group.id
+        added = usage.uses - get_usage(step.before, group.id).uses
+        require(added >= (0 if has_copied_head else times), "QUERY-2", "reads are not counted")

@@ -1,0 +1,140 @@
+"""Facts that the rules derive from the directory's records, without the directory's own code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from pinfold.core.directory.state import (
+    NEVER_USED,
+    SELF_KEY,
+    AccessStats,
+    Copy,
+    DirectoryState,
+    Group,
+    NodeLink,
+)
+from pinfold.core.ids import (
+    AUTHORITATIVE,
+    EVICTED,
+    EVICTING,
+    FREEING,
+    LOCAL,
+    REPLICA,
+    GroupId,
+    NodeName,
+    Tier,
+)
+
+RECORD_TABLES = ("groups", "copies", "holds", "nodes", "purges", "tenants")
+FORGOTTEN = "forgotten"
+"""The `boot` of a node that an operator has removed, until its copies are dropped."""
+_NO_LINK = NodeLink()
+
+
+class SpaceRequest(NamedTuple):
+    """The fields of `Heartbeat.evict`. An `id` of 0 means no request."""
+
+    id: int
+    slots: int
+
+
+class SpaceGrant(NamedTuple):
+    """The fields of `HeartbeatSeen.evicted`."""
+
+    request: int = 0
+    slots: int = 0
+    last_order: int = 0
+
+
+def list_differing_fields(left: object, right: object, names: Iterable[str]) -> list[str]:
+    return [name for name in names if getattr(left, name) != getattr(right, name)]
+
+
+def list_wrong_fields(value: object, **expected: object) -> list[str]:
+    """Describe each field of `value` that is not as expected."""
+    return [
+        f"{name} is not {each!r}" for name, each in expected.items() if getattr(value, name) != each
+    ]
+
+
+def is_live(group: Group) -> bool:
+    return group.state not in (EVICTING, EVICTED)
+
+
+def is_held(state: DirectoryState, group: GroupId) -> bool:
+    return group in state.referred or any(copy.id in state.pinned for copy in state.copies[group])
+
+
+def is_readable(copy: Copy) -> bool:
+    return copy.role in (AUTHORITATIVE, REPLICA) and not copy.absent
+
+
+def list_readable(state: DirectoryState, group: GroupId) -> list[Copy]:
+    return [copy for copy in state.copies.get(group, ()) if is_readable(copy)]
+
+
+def find_owner(copies: Iterable[Copy]) -> Copy | None:
+    """Return the authoritative copy, even if it is absent."""
+    return next((copy for copy in copies if copy.role is AUTHORITATIVE), None)
+
+
+def find_copy(state: DirectoryState, copy_id: Any) -> Copy | None:
+    if copy_id not in state.group_of:
+        return None
+    copies = state.copies[state.group_of[copy_id]]
+    return next((copy for copy in copies if copy.id == copy_id), None)
+
+
+def get_group_of(state: DirectoryState, copy: Copy) -> Group:
+    return state.groups[state.group_of[copy.id]]
+
+
+def get_tier(state: DirectoryState, copy: Copy) -> Tier:
+    """Return the tier that the copy's node last reported."""
+    return state.hints.get(copy.id, copy.tier)
+
+
+def get_usage(state: DirectoryState, group: GroupId) -> AccessStats:
+    return state.access.get(group, NEVER_USED)
+
+
+def get_link(state: DirectoryState, node: NodeName) -> NodeLink:
+    return state.links.get(node, _NO_LINK)
+
+
+def list_copies_at(state: DirectoryState, location: NodeName) -> list[Copy]:
+    return [copy for copies in state.copies.values() for copy in copies if copy.node == location]
+
+
+def count_unfreed_slots(state: DirectoryState, location: NodeName) -> int:
+    return sum(copy.slots for copy in list_copies_at(state, location) if copy.role is not FREEING)
+
+
+def count_withheld_slots(link: NodeLink) -> int:
+    """Return the slots that a node has reported as unusable."""
+    return sum(fill.quarantined + fill.short + fill.overhead for fill in link.tiers)
+
+
+def is_stopping(link: NodeLink) -> bool:
+    """Return whether a node has asked for space for its shutdown flush."""
+    return SpaceGrant(*link.evicted).request != 0
+
+
+def is_in_service(state: DirectoryState, name: NodeName) -> bool:
+    """Return whether a node takes new copies, unless it reports a fault."""
+    node = state.nodes[name]
+    link = get_link(state, name)
+    return node.alive and not node.draining and link.ready and not is_stopping(link)
+
+
+def is_awaited(state: DirectoryState, location: NodeName) -> bool:
+    """Return whether a node or store has yet to report its copies since a restore."""
+    return state.restored.get(SELF_KEY) not in (None, state.restored.get(location))
+
+
+def is_plainly_evictable(state: DirectoryState, group: Group) -> bool:
+    """Return whether a group is unheld, and has a single copy, which is readable on a node."""
+    copies = state.copies[group.id]
+    is_single = len(copies) == 1 and is_readable(copies[0])
+    return group.state is LOCAL and is_single and not is_held(state, group.id)
