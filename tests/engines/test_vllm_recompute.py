@@ -68,7 +68,7 @@ def test_idle_engine_recomputes_slow_hits_until_they_recover(cluster, tmp_path, 
         [name], answers = llm.add_requests([PROMPT], 1), {}
         while name not in answers:
             answers |= llm.run_steps(1)
-        assert answers[name]["cached"] == 512, "a busy engine loads"
+        assert answers[name]["cached"] == 512, "an engine with one other request loads"
         for other in others:
             llm.abort(other)
         llm.settle()
