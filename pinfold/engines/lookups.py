@@ -277,6 +277,7 @@ class Lookup:
     def _keep_hit(self) -> None:
         """Pin what the request will load, and renew the windows that it loads or stores."""
         used = self._take_chunks_to_keep(self._list_window(self.hit_tokens))
+        # The store skips what is left of this window, which would then be evicted before the rest.
         last = self._list_window(self._tokens_max)
         windows = []
         if used:
