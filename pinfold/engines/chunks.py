@@ -42,6 +42,8 @@ LOCATE_AT_ONCE: Final = 4_096
 PARENTS_MAX: Final = 131_072
 """The maximum number of parent links remembered between a lookup and the following store."""
 EVICT_AT_ONCE: Final = 100
+PIN_AT_ONCE: Final = 256
+"""Each pin is a call, and too many at once would make the connection refuse other lookups."""
 MEET_S: Final = 300.0
 """The minimum interval between warm-ups of the connection to one node. A connection that is idle
 for twice as long is closed.
@@ -280,9 +282,14 @@ class Chunks:
                 self._pinned_bytes[request] += route.size_bytes
                 if route.copy not in pins:
                     pins[route.copy] = Pin(route.group, route.copy, request=request)
-        if pins:
-            requests = [calls.make_command_request(pin, Pinned) for pin in pins.values()]
-            self._cache._run_requests(requests, _compute_timeout_ms(len(pins)))
+        requests = [calls.make_command_request(pin, Pinned) for pin in pins.values()]
+        for first in range(0, len(requests), PIN_AT_ONCE):
+            batch = requests[first : first + PIN_AT_ONCE]
+            results = self._cache._run_requests(batch, _compute_timeout_ms(len(batch)))
+            if all(isinstance(result, CallFailed) for result in results):
+                break  # during an outage, each further batch would wait for its timeout
+            self.answered_keys += len(batch)
+        if requests:
             self._record_pins(request)
 
     def renew_windows(self, windows: Iterable[Window]) -> None:

@@ -1,0 +1,94 @@
+"""A prompt's lookup on a real cache. `tests/engines` runs it under vLLM's scheduler."""
+
+from concurrent.futures import Future
+from contextlib import closing
+
+import pytest
+
+from pinfold import LocalCache
+from pinfold.engines import lookups
+from pinfold.engines.chunks import Chunks
+from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
+from tests.support.engine_cluster import make_engines_connect_to_cache
+from tests.support.processes import wait_until
+
+SIZE = 4_096
+TEMPLATE = KeyTemplate("t", ("m", "r"), "", "root", 1)
+CHAIN = [b"chain %d" % number for number in range(8)]
+WINDOWED = [b"window %d" % number for number in range(8)]
+FULL = [ChunkSequence(CHAIN, 1)]
+HYBRID = [*FULL, ChunkSequence(WINDOWED, 1, window=2)]
+
+
+@pytest.fixture(name="cache")
+def cache_fixture():
+    with LocalCache(40 * SIZE) as cache:
+        yield cache
+
+
+@pytest.fixture(name="shared")
+def shared_answers_fixture(cache, monkeypatch):
+    make_engines_connect_to_cache(cache, monkeypatch)
+    monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
+    with closing(Chunks("the-endpoint", keep=f"{5 * SIZE}B")) as chunks:
+        yield SharedAnswers(chunks, shards=1)
+
+
+def store(cache, chunks):
+    for chunk in chunks:
+        cache.put_cache(TEMPLATE.make_key(chunk), [bytes(SIZE)])
+
+
+def look_up(shared, sequences, template=TEMPLATE, local_tokens=0):
+    lookup = Lookup(shared, "request", template, sequences, len(CHAIN), is_first=True)
+    lookup.local_tokens = local_tokens
+    lookup.run()
+    return lookup
+
+
+def test_pins_cover_the_window_first_and_stay_within_the_limit(cache, shared):
+    store(cache, CHAIN + WINDOWED)
+    lookup = look_up(shared, HYBRID, local_tokens=1)
+    pinned = {bytes.fromhex(line.prefix) for line in cache.list_groups().groups if line.pins}
+    assert pinned == {*WINDOWED[6:], *CHAIN[1:4]}
+    lookup.release_pins()
+    wait_until(lambda: not cache.status().holds, "the pins are released")
+
+
+def test_rest_of_the_prompts_window_is_renewed_but_no_probed_one(cache, shared):
+    """The request's store skips that rest, so nothing else would renew it."""
+    probed = WINDOWED[3]
+    rest = WINDOWED[7]
+    store(cache, [rest, probed, *CHAIN])
+    store(cache, [b"older %d" % number for number in range(20)])
+    assert look_up(shared, HYBRID).hit_tokens == 0
+    store(cache, [b"newer %d" % number for number in range(20)])
+    assert cache.find_prefix([TEMPLATE.make_key(rest)]) == 1
+    assert cache.find_prefix([TEMPLATE.make_key(probed)]) == 0
+
+
+def test_miss_of_an_unfinished_request_is_not_reused(cache, shared):
+    earlier = look_up(shared, FULL)
+    store(cache, CHAIN)
+    assert look_up(shared, FULL).hit_tokens == 8
+    assert earlier.hit_tokens == 0
+
+
+def test_hit_is_not_shared_with_another_adapter(cache, shared):
+    store(cache, CHAIN)
+    earlier = look_up(shared, FULL)
+    assert look_up(shared, FULL, KeyTemplate("t", ("m", "r"), "lora", "root", 1)).hit_tokens == 0
+    assert earlier.hit_tokens == 8
+
+
+def test_queued_lookup_expires_only_without_progress(shared, monkeypatch, caplog):
+    queued = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
+    queued.result = Future()
+    shared.chunks.probe([number.to_bytes(16) for number in range(4_000)])
+    monkeypatch.setattr(lookups, "monotonic", lambda: queued.started_s + 3)
+    assert queued.is_pending()
+    monkeypatch.setattr(lookups, "monotonic", lambda: queued.started_s + 4)
+    assert not queued.is_pending()
+    assert queued.result.cancelled()
+    assert shared.chunks.take_counts() == {"expired": 8}
+    assert "did not finish a lookup in 4.0 s" in caplog.text
