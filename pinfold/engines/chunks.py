@@ -303,7 +303,8 @@ class Chunks:
                 query = Locate(calls.CLIENT_PLACEHOLDER, "", part, prefix=False, ranked_with=chunk)
                 requests.append(calls.make_query_request(query, Located))
         if not self._known.is_directory_down:
-            self._health.note(self._cache._run_requests(requests, _compute_timeout_ms(key_count)))
+            results = self._cache._run_requests(requests, _compute_timeout_ms(key_count))
+            self._health.note(results)
 
     def add_routes(self, routes: Sequence[Route]) -> None:
         """Let loads use the routes that another connection has looked up. Does no I/O."""
