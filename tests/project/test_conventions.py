@@ -73,6 +73,7 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
 # is needed by every command in pinfold/cli/, and by nothing outside it.
 MULTI_MODULE_LIBRARIES = {
+    "sglang": ("pinfold/engines/sglang.py", "pinfold/engines/sglang_hooks.py"),
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
     "transitions": ("pinfold/lifecycle.py", "pinfold/verify/course/"),
