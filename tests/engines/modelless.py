@@ -1,7 +1,7 @@
 """vLLM's real scheduler and a real connector for each rank, in one process and without a model.
 
 Prompts of any length then cost only what the scheduler and the connector do. Benchmarks also run
-this file in the last release.
+this file in the last release. It works with vLLM 0.32 and 0.36.
 """
 
 from __future__ import annotations
@@ -27,18 +27,21 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.hashing import sha256
+from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import kv_cache_utils
+from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.engine.core import register_all_kvcache_specs
-from vllm.v1.kv_cache_interface import FullAttentionSpec, MambaSpec, SlidingWindowSpec
+from vllm.v1.engine import core
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from pinfold.engines.vllm import PinfoldConnector
+from tests.engines import newest_on_cpu  # noqa: F401  # lets a newer vLLM start on a CPU
 
 CHUNK_TOKENS = 16
 """A chunk is one block. It stands for a real chunk of any length."""
+IS_VLLM_0_32 = hasattr(core, "register_all_kvcache_specs")
 SETTLE_S = 300
 TRANSFER_WAIT_S = 0.05
 
@@ -62,16 +65,25 @@ class Model(NamedTuple):
             "head_size": elements // CHUNK_TOKENS // 2,
             "dtype": torch.bfloat16,
         }
-        window = SlidingWindowSpec(**attention, sliding_window=self.window_chunks * CHUNK_TOKENS)
-        state = MambaSpec(
-            block_size=CHUNK_TOKENS,
-            shapes=((elements,),),
-            dtypes=(torch.bfloat16,),
-            mamba_cache_mode="align",
-        )
-        specs = [FullAttentionSpec(**attention)]
-        specs += [window] * self.window_groups + [state] * self.recurrent_groups
-        return {f"layers.{number}": spec for number, spec in enumerate(specs)}
+        recurrent = {
+            "block_size": CHUNK_TOKENS,
+            "shapes": ((elements,),),
+            "dtypes": (torch.bfloat16,),
+        }
+        window_tokens = self.window_chunks * CHUNK_TOKENS
+        if IS_VLLM_0_32:
+            full = specs.FullAttentionSpec(**attention)
+            window = specs.SlidingWindowSpec(**attention, sliding_window=window_tokens)
+            state = specs.MambaSpec(**recurrent, mamba_cache_mode="align")
+        else:
+            page = specs.AttentionSpec(**attention)
+            full = managers.FullAttentionManager.layer_config(page)
+            window = managers.SlidingWindowManager.layer_config(page, sliding_window=window_tokens)
+            state = managers.MambaManager.layer_config(
+                specs.MambaSpec(**recurrent), enable_prefix_caching=True
+            )
+        layers = [full] + [window] * self.window_groups + [state] * self.recurrent_groups
+        return {f"layers.{number}": layer for number, layer in enumerate(layers)}
 
 
 class ModellessEngine:
@@ -113,10 +125,7 @@ class ModellessEngine:
             self._cached_tokens[name] -= tokens
             request = self.scheduler.requests[name]
             sampled.append([1] if request.num_computed_tokens >= request.num_tokens else [])
-        names = list(step.num_scheduled_tokens)
-        positions = {name: position for position, name in enumerate(names)}
-        output = ModelRunnerOutput(names, positions, sampled)
-        output.kv_connector_output = self._run_workers(step)
+        output = _make_output(list(step.num_scheduled_tokens), sampled, self._run_workers(step))
         self.scheduler.update_from_output(step, output)
 
     def _run_workers(self, step: Any) -> Any:
@@ -145,8 +154,14 @@ class ModellessEngine:
                 failed_recving=results.failed_recving,
                 kv_connector_worker_meta=worker.build_connector_worker_meta(),
             )
-            outputs.append(ModelRunnerOutput([], {}, [], kv_connector_output=report))
+            outputs.append(_make_output([], [], report))
         return self._aggregator.aggregate(outputs).kv_connector_output
+
+
+def _make_output(names: list[str], sampled: list[list[int]], report: Any) -> Any:
+    positions = {name: position for position, name in enumerate(names)}
+    requests = (names, positions) if IS_VLLM_0_32 else (names,)
+    return ModelRunnerOutput(*requests, sampled, kv_connector_output=report)
 
 
 def _make_config(folder: str, model: Model, transfer: Any) -> Any:
@@ -176,8 +191,24 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
     if model.recurrent_groups:
         config.cache_config.mamba_cache_mode = "align"
         config.cache_config.mamba_block_size = CHUNK_TOKENS
-    register_all_kvcache_specs(config)
     return config
+
+
+def _plan_kv_cache(config: Any, model: Model) -> Any:
+    layers = model.make_layer_specs()
+    memory = (model.prompt_chunks_max + 8) * len(layers) * model.shard_bytes
+    if IS_VLLM_0_32:
+        core.register_all_kvcache_specs(config)
+        caches = kv_cache_utils.get_kv_cache_configs(config, [layers], [memory])
+        kv = kv_cache_utils.generate_scheduler_kv_cache_config(caches)
+    else:
+        groups = core.get_global_kv_cache_groups(config, [layers])
+        kv, _ = core.plan_kv_cache(config, [layers] * model.ranks, [memory] * model.ranks, groups)
+        kv.hash_block_size = CHUNK_TOKENS
+        kv.cache_hit_alignment_tokens = CHUNK_TOKENS
+    kv.kv_cache_layout = "LBHNC"
+    config.cache_config.num_gpu_blocks = kv.num_blocks
+    return kv
 
 
 def _start_worker(config: Any, kv: Any, model: Model, rank: int) -> Any:
@@ -205,12 +236,7 @@ def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEn
     )
     with ExitStack() as stack:
         config = _make_config(stack.enter_context(TemporaryDirectory()), model, transfer)
-        specs = model.make_layer_specs()
-        memory = (model.prompt_chunks_max + 8) * len(specs) * model.shard_bytes
-        caches = kv_cache_utils.get_kv_cache_configs(config, [specs], [memory])
-        kv = kv_cache_utils.generate_scheduler_kv_cache_config(caches)
-        kv.kv_cache_layout = "LBHNC"
-        config.cache_config.num_gpu_blocks = kv.num_blocks
+        kv = _plan_kv_cache(config, model)
         kv_cache_utils.init_none_hash(sha256)
         workers = []
         if is_pinfold:

@@ -20,13 +20,13 @@ VLLM_SAMPLE = [
     f"{PATHS}[Llama-secondary tier]",
     "test_vllm_fences.py",
     "test_vllm_internals.py",
+    "test_vllm_lookups.py",
 ]
 VLLM = [
     "test_vllm.py",
     "test_vllm_fences.py",
     "test_vllm_guards.py",
     "test_vllm_internals.py",
-    "test_vllm_lookups.py",
     "test_vllm_recompute.py",
     "test_vllm_reuse.py",
     "test_vllm_shards.py",

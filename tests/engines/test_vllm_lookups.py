@@ -194,8 +194,8 @@ def test_hit_falls_back_to_an_earlier_window(start, layout):
     engine = start(**layout)
     engine.serve_cold(DOCUMENT[:6])
     engine.serve_cold(DOCUMENT)
-    assert engine.serve_cold(DOCUMENT, max_load_tokens=20 * 16) == [6]
     assert engine.serve_cold([*DOCUMENT[:25], 2]) == [6]
+    assert engine.serve_cold(DOCUMENT, max_load_tokens=20 * 16) == [6]
 
 
 @HYBRIDS
