@@ -239,10 +239,11 @@ class Lookup:
                 hits = len(list(takewhile(self.is_hit, chain.chunks)))
                 end = min(end, hits * chain.chunk_tokens)
             if self._windowed and (end or self.is_confirmed):
-                end = self._find_last_window(end)
-            self.hit_tokens = end
+                self.hit_tokens = self._find_last_window(end)
+            else:
+                self.hit_tokens = end
             if self.is_confirmed:
-                self._keep_hit()
+                self._keep_hit(chain_end=end)
 
     def _list_window(self, end: int) -> list[bytes]:
         """Return the chunks of the windows and states at the last chunk boundary up to `end`."""
@@ -274,16 +275,18 @@ class Lookup:
             end = start
             reach *= SEARCH_GROWTH
 
-    def _keep_hit(self) -> None:
+    def _keep_hit(self, chain_end: int) -> None:
         """Pin what the request will load, and renew the windows that it loads or stores."""
         used = self._take_chunks_to_keep(self._list_window(self.hit_tokens))
-        # The store skips what is left of this window, which would then be evicted before the rest.
-        last = self._list_window(self._tokens_max)
         windows = []
         if used:
             windows.append(self._make_window(used, self.hit_tokens))
-        if self._take_chunks_to_keep(last):
-            windows.append(self._make_window(last, self._tokens_max))
+        # An engine stores a window at the prompt's end, and may store one where the cached chain
+        # ends. It skips the chunks that are left of them, which would then be evicted first.
+        for end in (chain_end, self._tokens_max):
+            window = self._list_window(end)
+            if self._take_chunks_to_keep(window):
+                windows.append(self._make_window(window, end))
         if windows:
             self._chunks.renew_windows(windows)
         if self.hit_tokens > self.local_tokens:
