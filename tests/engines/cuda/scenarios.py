@@ -25,6 +25,8 @@ ENGINE = {
     "skip_tokenizer_init": True,
     "enforce_eager": True,
     "disable_custom_all_reduce": True,
+    # For fp8 KV, vLLM would choose version 4, which compiles its kernels with CUTLASS.
+    "attention_config": {"flash_attn_version": 3},
     "max_model_len": 1_024,
     "max_num_batched_tokens": 1_024,
     "max_num_seqs": 4,
