@@ -18,6 +18,7 @@ from collections.abc import Callable
 from itertools import count, islice
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.lookup_log import record_lookups
@@ -26,6 +27,12 @@ from tests.engines.modelless import Model, ModellessEngine, start_modelless_engi
 RATIO_MIN: Final = 0.97
 LOOKUPS_MAX: Final = 1.2
 """Per request, with full attention."""
+REPORT_MS: Final = 20
+"""The interval at which the client and the node report reads, which count as uses.
+
+Without a model, the whole cache is replaced within the default interval of a second. Reports that
+late would renew prompts long after their request, as they do not in a cache that lasts minutes.
+"""
 USERS: Final = 6
 TURNS: Final = 16
 FIRST_CHUNKS: Final = 8
@@ -91,8 +98,14 @@ def compare(workload: str, layout: str, capacity: int) -> bool:
     memory = capacity * model.shard_bytes
     with start_modelless_engine(model, cpu_bytes_to_use=memory) as engine:
         theirs = measure_cached_share(engine, prompts)
-    settings = {"node.dram": f"{memory}B", "node.ssd": "0B", "directory.store": "memory"}
+    settings = {
+        "node.dram": f"{memory}B",
+        "node.ssd": "0B",
+        "directory.store": "memory",
+        "node.heartbeat": f"{REPORT_MS}ms",
+    }
     with (
+        patch("pinfold.loops.client.READ_REPORT_MS", REPORT_MS),
         LocalCluster(ClusterOptions(("n1",), values=settings, stores=())) as cluster,
         start_modelless_engine(model, endpoint=cluster.endpoint) as engine,
         record_lookups() as lookups,
