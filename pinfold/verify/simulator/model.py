@@ -296,7 +296,7 @@ class Run:
         if (
             isinstance(op, GetGroup)
             and not needs_pin(op)
-            and group in self.world.members[client].machine.state.routes
+            and (op.hint is not None or group in self.world.members[client].machine.state.routes)
         ):
             floor = 0  # a read through a cached route may return older content
         incarnation = self.world.boots[client]
