@@ -34,10 +34,10 @@ def serve_conversations(engines: list[pinfold.Connection]) -> None:
     for number in range(CONVERSATIONS):
         full_chain = make_chain()
         for request in range(CONVERSATION_REQUESTS):
-            cache, chain = (
-                engines[(number + (number % 5 == 0 and request == CONVERSATION_REQUESTS - 1)) % 2],
-                full_chain[: (request + 1) * NEW_CHUNKS],
-            )
+            cache = engines[
+                (number + (number % 5 == 0 and request == CONVERSATION_REQUESTS - 1)) % 2
+            ]
+            chain = full_chain[: (request + 1) * NEW_CHUNKS]
             hits = len(cache.load_prefix(chain[: cache.find_prefix(chain, request="r")]))
             stored = cache.store_chain(
                 chain, [CHUNK] * (len(chain) - hits), start=hits, run=RECOMMENDED_RUN

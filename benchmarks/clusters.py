@@ -16,7 +16,8 @@ from pinfold.transport.zmq import ClientWire
 from tests.support.processes import PINFOLD
 from tests.support.site import Site
 
-CELL, TENANT = "a", "bench"
+CELL = "a"
+TENANT = "bench"
 
 
 class RemoteClientWire(ClientWire):
@@ -42,6 +43,7 @@ def run_site(*flags: str) -> Iterator[RunningSite]:
         with patch.dict(os.environ):
             os.environ.pop("PINFOLD_KEYS_FILE", None)  # the servers would inherit it
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-            directory, node = site.start("directory"), site.start("node", "--name=n1")
+            directory = site.start("directory")
+            node = site.start("node", "--name=n1")
         pids = {"directory": directory.pid, "node": node.pid}
         yield RunningSite(f"@{folder}/cells", Path(folder, f"client-{TENANT}.key"), pids)

@@ -35,9 +35,15 @@ from pinfold.settings.keys import load_client_key
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
 from tests.support.processes import wait_until
 
-KIB, MIB = 1 << 10, 1 << 20
-REDIS_PY, REDIS_ZERO_COPY, MOONCAKE = "redis-py", "redis-zero-copy", "mooncake"
-HOST, TCP, HOST_KEYS, TCP_KEYS = "host", "tcp", "host-keys", "tcp-keys"
+KIB = 1 << 10
+MIB = 1 << 20
+REDIS_PY = "redis-py"
+REDIS_ZERO_COPY = "redis-zero-copy"
+MOONCAKE = "mooncake"
+HOST = "host"
+TCP = "tcp"
+HOST_KEYS = "host-keys"
+TCP_KEYS = "tcp-keys"
 DATA_PATHS = {
     HOST: "use shared memory",
     HOST_KEYS: "use shared memory",
@@ -106,7 +112,8 @@ class PinfoldClient:
     run = 1
 
     def __init__(self, system: str, address: Any, memory: memoryview) -> None:
-        options, make_wire = {}, partial(RemoteClientWire)
+        options = {}
+        make_wire = partial(RemoteClientWire)
         if system in (HOST_KEYS, TCP_KEYS):
             make_wire = partial(RemoteClientWire, key=load_client_key(address.key))
             address, options = address.endpoint, {"key": address.key, "home": CELL}
@@ -114,7 +121,8 @@ class PinfoldClient:
         self.cache = pinfold.connect(address, make_wire=make_wire if is_remote else None, **options)
         _, path = wait_until(lambda: describe_data_path(self.cache), "the node responds")
         assert DATA_PATHS[system] in path, path
-        self.background, self.request = ThreadPoolExecutor(1), 0
+        self.background = ThreadPoolExecutor(1)
+        self.request = 0
 
     def find_prefix(self, names: list[str]) -> int:
         """Look up a prompt's chunks, and return the length of the cached prefix."""
@@ -146,7 +154,8 @@ def split_batches(names: list[str], buffers: Buffers) -> list[list[tuple[str, me
 
     Redis counts its socket buffers against `maxmemory`, so larger batches would evict values.
     """
-    pairs, count = list(zip(names, buffers, strict=False)), max(1, 8 * MIB // len(buffers[0]))
+    pairs = list(zip(names, buffers, strict=False))
+    count = max(1, 8 * MIB // len(buffers[0]))
     return [pairs[offset : offset + count] for offset in range(0, len(pairs), count)]
 
 
@@ -208,7 +217,8 @@ class ZeroCopyRedisClient:
         if (header := self.responses.readline()) == b"$-1\r\n":
             return False
         assert header == b"$%d\r\n" % len(buffer), header
-        received, end = self.responses.readinto(buffer), self.responses.read(2)
+        received = self.responses.readinto(buffer)
+        end = self.responses.read(2)
         assert (received, end) == (len(buffer), b"\r\n")
         return True
 
@@ -264,7 +274,8 @@ class MooncakeClient:
             for index, buffer in enumerate(buffers, start)
             if self.exists[index] != 1
         }
-        new_count, deadline = len(pending), time.monotonic() + 10
+        new_count = len(pending)
+        deadline = time.monotonic() + 10
         while pending and time.monotonic() < deadline:
             codes = self.client.batch_put_from(
                 list(pending),
@@ -295,7 +306,8 @@ CLIENTS: dict[str, Any] = {
 
 def make_buffers(size: int, count: int) -> tuple[memoryview, Buffers]:
     """Return memory that is already faulted in, and its `count` chunks of equal random content."""
-    total, content = size * count, Random(0).randbytes(size)
+    total = size * count
+    content = Random(0).randbytes(size)
     memory = memoryview(bytearray(total))
     buffers = [memory[offset : offset + size] for offset in range(0, total, size)]
     for buffer in buffers:
@@ -356,12 +368,14 @@ def _run_engine(
     system: str, address: Any, workload: Workload, cursor: Any, pipe: Connection
 ) -> None:
     memory, buffers = make_buffers(workload.size, workload.buffer_count)
-    content, length = bytes(buffers[0][STAMP_BYTES:-STAMP_BYTES]), workload.chain_length
+    content = bytes(buffers[0][STAMP_BYTES:-STAMP_BYTES])
+    length = workload.chain_length
     windows = cycle([buffers[index : index + length] for index in range(0, len(buffers), length)])
     cache = CLIENTS[system](system, address, memory)
     cache.run = workload.run
     for phase in iter(pipe.recv, None):
-        counts, started = Counter[str](), time.monotonic()
+        counts = Counter[str]()
+        started = time.monotonic()
         while time.monotonic() < phase.deadline:
             with cursor.get_lock():
                 if (request := cursor.value) >= phase.end:
@@ -475,7 +489,8 @@ class Engines:
         return times
 
     def _run_phase(self, phase: Phase) -> Measurement:
-        before, size = self._read_cpu_us(), self.workload.size
+        before = self._read_cpu_us()
+        size = self.workload.size
         for pipe in self.pipes:
             pipe.send(phase)
         results = [pipe.recv() for pipe in self.pipes]

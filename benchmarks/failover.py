@@ -54,10 +54,15 @@ class BackgroundLoad:
     """
 
     def __init__(self, cluster):
-        self.cluster, self.recorder, self.stop = cluster, Recorder(time.monotonic_ns), Event()
+        self.cluster = cluster
+        self.recorder = Recorder(time.monotonic_ns)
+        self.stop = Event()
         self.writer, self.reader = (cluster.connect(name) for name in ("writer", "reader"))
         self.recorder.start_recording_client("writer", self.writer._loop.driver)
-        self.puts, self.pinned, self.reads, self.failed_reads = [], [], 0, 0
+        self.puts = []
+        self.pinned = []
+        self.reads = 0
+        self.failed_reads = 0
 
     def __enter__(self):
         self.writer.put_cache(make_cache_key("read"), [BLOCK], keep_pin=True, timeout_ms=TIMEOUT_MS)
@@ -77,11 +82,9 @@ class BackgroundLoad:
         for number in count():
             if self.stop.wait(0.02):
                 return
-            key, started, keep_pin = (
-                make_cache_key(f"put {number}"),
-                time.monotonic(),
-                len(self.puts) % 20 == 0,
-            )
+            key = make_cache_key(f"put {number}")
+            started = time.monotonic()
+            keep_pin = len(self.puts) % 20 == 0
             with suppress(CallFailed):
                 self.writer.put_cache(key, [BLOCK], keep_pin=keep_pin)
                 self.puts.append((started, time.monotonic()))
@@ -105,7 +108,8 @@ class BackgroundLoad:
 
     def count_violations(self):
         """Check the recorded history and return the counts of violations, which must all be 0."""
-        history, file = self.recorder.history(), self.cluster.data / "history.jsonl"
+        history = self.recorder.history()
+        file = self.cluster.data / "history.jsonl"
         history.save(file)
         # A put that is retried after its write was stored gets the same copy again.
         copies = {(op.copy, op.group) for op in history.ops if op.op == "create" and op.copy}
@@ -158,7 +162,8 @@ def fail_etcd_member(cluster, load, fault, member):
 
     Return the longest gap between puts in seconds, and whether a new term began.
     """
-    term, first = load.writer._loop.machine.state.term, len(load.puts) - 1
+    term = load.writer._loop.machine.state.term
+    first = len(load.puts) - 1
     getattr(cluster, fault)(member)
     time.sleep(2 * cluster.config.settings.etcd.lease_ms / 1_000)
     load.await_next_put()
@@ -241,7 +246,9 @@ def measure_full_cache_puts(seconds):
         for n in (0, 3)
     )
     with lmdb, etcd, connect(lmdb.endpoint) as lmdb_client, connect(etcd.endpoint) as etcd_client:
-        numbers, sizes, puts = count(), [], 0
+        numbers = count()
+        sizes = []
+        puts = 0
 
         def put_batches():
             for cache in (lmdb_client, etcd_client):
@@ -349,7 +356,9 @@ def main():
     parser.add_argument("--set", action="append", default=[], metavar="SETTING=VALUE")
     parser.add_argument("--data", type=Path, help="keep data and logs in this new folder")
     parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
-    options, lines, loads = parser.parse_args(), ["| Measurement | Result |", "|---|---|"], []
+    options = parser.parse_args()
+    lines = ["| Measurement | Result |", "|---|---|"]
+    loads = []
     for name, value in measure_failovers(options):
         lines.append(f"| {name} | {value} |")
         loads.append(os.getloadavg()[0])

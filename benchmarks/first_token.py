@@ -21,7 +21,11 @@ from benchmarks.measure import (
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-LAYERS, HEADS, DIM, VOCABULARY, PREFIX = 8, 8, 64, 1_000, 1_024
+LAYERS = 8
+HEADS = 8
+DIM = 64
+VOCABULARY = 1_000
+PREFIX = 1_024
 SETTINGS = {"node.dram": "256MiB", "node.ssd": "1GiB"}
 
 
@@ -41,10 +45,8 @@ def run(size: RunSize) -> SectionResult:
         f"A transformer of {LAYERS} layers on {device_name}; a prefix of {PREFIX} tokens, whose "
         f"KV takes {LAYERS * 4} MiB."
     )
-    tokens, layout = (
-        [i % VOCABULARY for i in range(PREFIX)],
-        Layout("float32", (2, HEADS, PREFIX, DIM)),
-    )
+    tokens = [i % VOCABULARY for i in range(PREFIX)]
+    layout = Layout("float32", (2, HEADS, PREFIX, DIM))
     key = Key("bench", "toy", "0", layout, "prefix", LAYERS)
     kv = [each.clone() for each in toy(tokens)[1]]
     past = [torch.empty(layout.shape, device=device) for _ in range(LAYERS)]

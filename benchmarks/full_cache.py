@@ -70,7 +70,8 @@ RATIOS_MIN = {
 """A full run fails below these ratios to the best Redis, which are in the order of `SIZES`."""
 KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.5}
 """It also fails if a site with access keys keeps less than this share of the throughput."""
-LOAD_CHUNKS, LOAD_REPEATS = 16, 4
+LOAD_CHUNKS = 16
+LOAD_REPEATS = 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
 """One measurement per round, by system, chunk size and hit percentage."""
 
@@ -79,7 +80,8 @@ def measure_floor(size: int) -> float:
     """Return the GB/s at which one core copies and hashes chunks that are not in its caches."""
     checksum = get_checksum_function(fastest_checksum_name())
     count = Workload(size).buffer_count
-    buffers, started = make_buffers(size, 2 * count)[1], time.perf_counter()
+    buffers = make_buffers(size, 2 * count)[1]
+    started = time.perf_counter()
     pairs = list(zip(buffers[:count], buffers[count:], strict=True)) * 8
     for source, target in pairs:
         target[:] = source
@@ -89,11 +91,13 @@ def measure_floor(size: int) -> float:
 
 def _load_over_tcp(servers: Servers, keys: list[pinfold.Key], size: int) -> tuple[float, ...]:
     """Return GB/s, the node loop's CPU s/GB, and the growth of this process's memory in MiB."""
-    buffers, node = make_buffers(size, len(keys))[1], servers.pids["node"]
+    buffers = make_buffers(size, len(keys))[1]
+    node = servers.pids["node"]
     with pinfold.connect(servers.address, make_wire=RemoteClientWire) as cache:
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak, VmHWM
         resident_kib = read_proc_field(os.getpid(), "status", "VmRSS")
-        before_us, started = read_main_thread_cpu_us(node), time.monotonic()
+        before_us = read_main_thread_cpu_us(node)
+        started = time.monotonic()
         for _ in range(LOAD_REPEATS):
             assert len(cache.load_prefix(keys, buffers)) == len(keys)
             for chunk, buffer in enumerate(buffers, 1):

@@ -77,7 +77,9 @@ class GrowthHarness(DirectoryHarness):
 
     def __init__(self, groups: int, churn: int) -> None:
         super().__init__(0)
-        self.now, self.longest_s, self.churn = 0, 0.0, churn
+        self.now = 0
+        self.longest_s = 0.0
+        self.churn = churn
         self.directory.state.nodes[NODE].capacity = 2 * groups + SLICE
         self.step = self.step_until_idle
         self.spec_count = 0
@@ -172,7 +174,8 @@ class GrowthHarness(DirectoryHarness):
         """Pin all groups in a new session, then close it. Only the close is timed."""
         self.step(commands.OpenSession(CLIENT, "all", lease_ms=600_000), 0)
         previous = self.session, self.sequence
-        self.session, self.sequence = SessionId(self.directory.state.tokens[CLIENT]["all"]), 0
+        self.session = SessionId(self.directory.state.tokens[CLIENT]["all"])
+        self.sequence = 0
         groups = list(self.directory.state.groups)
         for start in range(0, len(groups), 256):
             self.send_command([commands.Pin(group) for group in groups[start : start + 256]])
@@ -219,10 +222,8 @@ class GrowthHarness(DirectoryHarness):
         self.send_inventory()
 
     def send_inventory(self) -> None:
-        copies, number = (
-            sorted(self.directory.state.copies_at[NODE]),
-            self.directory.state.numbers.get(NODE, 0),
-        )
+        copies = sorted(self.directory.state.copies_at[NODE])
+        number = self.directory.state.numbers.get(NODE, 0)
         entries = [InventoryEntry(copy, Condition.VERIFIED, HASH, Tier.DRAM, 1) for copy in copies]
         parts = [
             tuple(entries[start : start + PART_SIZE]) for start in range(0, len(entries), PART_SIZE)

@@ -14,7 +14,10 @@ from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-CHUNK, CHUNKS, WARM_UP_S, MEASURE_S = bytes(2 << 20), 8, 8, 4
+CHUNK = bytes(2 << 20)
+CHUNKS = 8
+WARM_UP_S = 8
+MEASURE_S = 4
 SETTINGS = {"node.dram": "160MiB", "node.ssd": "0", "node.share": "false"}
 OPTIONS = ClusterOptions(("n1", "n2", "n3", "n4"), stores=(), values=SETTINGS)
 Reader = Callable[[pinfold.Connection, Sequence[pinfold.Key]], list[pinfold.GotGroup]]

@@ -20,7 +20,8 @@ from pinfold import check_machine
 
 RATIO_MIN = 0.25
 ROUNDS = 5
-NAMES, VALUES = "abcd", 13
+NAMES = "abcd"
+VALUES = 13
 Phase = Enum("Phase", "A B C D E F G H I J K L M")
 NEXT_PHASE = dict(pairwise([*Phase, Phase.A]))
 

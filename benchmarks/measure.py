@@ -190,7 +190,8 @@ def make_timed_loop(
     """Return a function that repeats `call` for `seconds`, and returns the count and latencies."""
 
     def run_timed_loop() -> TimedInterval:
-        started, latencies_ns = perf_counter(), list[int]()
+        started = perf_counter()
+        latencies_ns = list[int]()
         while (elapsed_s := perf_counter() - started) < seconds or not latencies_ns:
             call_start_ns = perf_counter_ns()
             call()

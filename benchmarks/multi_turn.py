@@ -38,7 +38,9 @@ RATIO_MIN = 0.97
 ROUNDS = 5
 """The order of concurrent requests decides what is evicted, so single runs differ by several %."""
 CONCURRENCY = 8
-FIRST_TOKENS, TURN_TOKENS, ANSWER_TOKENS = 600, 280, 8
+FIRST_TOKENS = 600
+TURN_TOKENS = 280
+ANSWER_TOKENS = 8
 DEVICE_BLOCKS = 512
 """Blocks of 32 tokens: the 8 running requests fit, but not the 40 conversations."""
 WINDOW_BYTES = 16 << 20
@@ -50,7 +52,8 @@ class TimedScheduler(Scheduler):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._cpu_s, self._steps = 0.0, 0
+        self._cpu_s = 0.0
+        self._steps = 0
         self._file = (Path(os.environ["SCHEDULER_TIMES"]) / str(os.getpid())).open("w")
 
     def schedule(self, *args: Any, **kwargs: Any) -> Any:
@@ -150,7 +153,8 @@ def main() -> int:
     )
     args = parser.parse_args()
     os.environ.update(ON_CPU, PYTHONPATH=PATHS, VLLM_LOGGING_LEVEL="WARNING")
-    rows, ratios = [], []
+    rows = []
+    ratios = []
     with TemporaryDirectory() as folder:
         model = make_model(Path(folder, "model"))
         for engines in args.engines:

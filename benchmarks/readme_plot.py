@@ -9,8 +9,13 @@ from pathlib import Path
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "performance.md"
 PLOT = PAGE.with_name("results.svg")
-WIDTH, HEIGHT, ROW_HEIGHT, PIXELS_PER_DOUBLING = 900, 236, 21, 22
-GAIN, LOSS, OTHER = "#2563eb", "#c2410c", "#64748b"
+WIDTH = 900
+HEIGHT = 236
+ROW_HEIGHT = 21
+PIXELS_PER_DOUBLING = 22
+GAIN = "#2563eb"
+LOSS = "#c2410c"
+OTHER = "#64748b"
 Ratios = dict[str, float]
 
 
@@ -28,7 +33,8 @@ def draw_panel(title: str, ratios: Ratios, left: int, top: int, axis: int) -> It
     """Draw bars that start at a ratio of 1, which is `axis` pixels from the panel's left edge."""
     yield f'<g transform="translate({left} {top})"><text font-weight="700">{escape(title)}</text>'
     for row, (label, ratio) in enumerate(ratios.items(), 1):
-        y, length = row * ROW_HEIGHT + 3, log2(ratio) * PIXELS_PER_DOUBLING
+        y = row * ROW_HEIGHT + 3
+        length = log2(ratio) * PIXELS_PER_DOUBLING
         color = OTHER if label.startswith("vLLM") else GAIN if ratio >= 1 else LOSS
         yield (
             f'<text y="{y}">{escape(label)}</text>'

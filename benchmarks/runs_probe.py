@@ -56,7 +56,8 @@ def _open_store(folder: str) -> LmdbStore:
 
 def fill_store(trace: str, folder: str, run: int) -> list[float]:
     """Save the records of `CHUNKS` chunks of a trace, which repeats for further tenants."""
-    cluster, stored = EngineCluster({"n1": 2 * CHUNKS}, checks=False), 0
+    cluster = EngineCluster({"n1": 2 * CHUNKS}, checks=False)
+    stored = 0
     chains = workloads.load_public_trace(Path(trace))
     for tenant, chain in ((f"t{number}", chain) for number in count() for chain in chains):
         hashes = [f"{block:032}" for block in chain]
@@ -85,7 +86,8 @@ def measure_restart(folder: str) -> list[float]:
             directory.start(0, store.term)
             return directory
 
-    started, first = thread_time(), restart()
+    started = thread_time()
+    first = restart()
     seconds = thread_time() - started
     tracemalloc.start()
     second = restart()

@@ -27,10 +27,8 @@ class ShardedEngine:
         self.scheduler, *self.workers = connections
         self._directory_pid = cluster.directory.pid
         self._buffers = [pinfold.shared_buffer(shard_bytes) for _ in self.workers]
-        self._blocks, self.chunk_bytes = (
-            count_chunk_blocks(shard_bytes),
-            shard_bytes * len(self.workers),
-        )
+        self._blocks = count_chunk_blocks(shard_bytes)
+        self.chunk_bytes = shard_bytes * len(self.workers)
 
     def make_prompt(self, chunks: int) -> list[list[Key]]:
         """Return the chain of each shard of a new prompt."""
@@ -45,7 +43,8 @@ class ShardedEngine:
 
     def measure_request_us(self, chains: list[list[Key]], step: int, hits: int = 0) -> float:
         """Serve a request that computes `step` chunks at a time. Return the directory's CPU."""
-        before, length = read_cpu_us(self._directory_pid), len(chains[0])
+        before = read_cpu_us(self._directory_pid)
+        length = len(chains[0])
         request = f"request-{next(_PROMPTS)}"
         self.scheduler.begin(request)
         for chain in chains:
@@ -68,7 +67,8 @@ class ShardedEngine:
         )
 
     def _store(self, offered: slice, shard: int, chain: list[Key]) -> bool:
-        worker, keys = self.workers[shard], chain[offered]
+        worker = self.workers[shard]
+        keys = chain[offered]
         worker.link(chain[max(0, offered.start - 1) : offered.stop])
         peek = getattr(worker, "peek_before_store", worker.peek)  # as that release's worker does
         present = zip(keys, peek(list(map(group_id, keys))) or (), strict=True)

@@ -178,12 +178,11 @@ def render_ratio_chart(comparisons: list[Comparison]) -> str:
         )
         parts.append(f'<text x="{x:.1f}" y="{bottom + 16}" text-anchor="middle">{tick:g}</text>')
     for row, comparison in enumerate(comparisons):
-        y, ratios = plot.TOP + ROW_HEIGHT * row + ROW_HEIGHT / 2, comparison.rate_ratios_to_peer
-        low, middle, high = (
-            axis.position_of(ratios[0]),
-            axis.position_of(median(ratios)),
-            axis.position_of(ratios[-1]),
-        )
+        y = plot.TOP + ROW_HEIGHT * row + ROW_HEIGHT / 2
+        ratios = comparison.rate_ratios_to_peer
+        low = axis.position_of(ratios[0])
+        middle = axis.position_of(median(ratios))
+        high = axis.position_of(ratios[-1])
         parts.append(
             f'<text x="{left - 8}" y="{y + 4}" text-anchor="end">{escape(comparison.name)}</text>'
         )

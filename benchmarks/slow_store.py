@@ -31,8 +31,13 @@ from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.testing import ChaosCluster, ClusterOptions
 
-READERS, CHUNK_BYTES, NODE_CHUNKS, STORE = 8, 2 * MIB, 128, "cold"
-REQUEST_MS, STORE_CHUNKS_PER_S, HANG_S = 30, 12, 36
+READERS = 8
+CHUNK_BYTES = 2 * MIB
+NODE_CHUNKS = 128
+STORE = "cold"
+REQUEST_MS = 30
+STORE_CHUNKS_PER_S = 12
+HANG_S = 36
 Chain = list[pinfold.Key]
 Row = tuple[str, str, str]
 NAMES = count()
@@ -81,7 +86,8 @@ def serve_request(endpoint: str, chain: Chain) -> int:
 
 def time_requests(endpoint: str, seconds: float, chain: Chain) -> list[tuple[float, float, int]]:
     """Return the start, duration and hits of each request."""
-    end, requests = time.monotonic() + seconds, []
+    end = time.monotonic() + seconds
+    requests = []
     while (began := time.monotonic()) < end:
         hits = load_chain(endpoint, chain)
         requests.append((began, time.monotonic() - began, hits))
@@ -93,7 +99,9 @@ class Bench:
     """A cluster whose nodes reach the bucket through the relay, and its reader processes."""
 
     def __init__(self, cluster: ChaosCluster, pool: ProcessPoolExecutor) -> None:
-        self.cluster, self.pool, self.endpoint = cluster, pool, cluster.endpoint
+        self.cluster = cluster
+        self.pool = pool
+        self.endpoint = cluster.endpoint
         self.engine = cluster.connect()
         self.writer = partial(pool.submit, put_at_rate, self.endpoint)
 
@@ -130,7 +138,8 @@ class Bench:
 
 def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
     """Store a chain, and move its chunks from `start` on to the bucket."""
-    engine, step = connect(endpoint), 32 * MIB // (size or CHUNK_BYTES)
+    engine = connect(endpoint)
+    step = 32 * MIB // (size or CHUNK_BYTES)
     for first in range(0, len(chain), step):
         assert not store_chain(engine, chain[: first + step], first, size)
         keys = chain[max(first, start) : first + step]
@@ -150,7 +159,10 @@ def put_and_move(endpoint: str, size: int, start: int, chain: Chain) -> None:
 
 def put_at_rate(endpoint: str, chains: Sequence[Chain], chunks_per_s: float) -> tuple[int, float]:
     """Return the failed puts and the achieved chunks per second."""
-    engine, began, failed, done = connect(endpoint), time.monotonic(), 0, 0
+    engine = connect(endpoint)
+    began = time.monotonic()
+    failed = 0
+    done = 0
     for chain in chains:
         engine.find_prefix(chain)
         failed += store_chain(engine, chain)
@@ -219,12 +231,14 @@ def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
     with start() as bench:
         bench.cluster.limit_bandwidth("nodes", "s3", bytes_per_s=STORE_CHUNKS_PER_S * CHUNK_BYTES)
         bench.writer(filler, 1e6).result()
-        before, began = bench.read_counter("moves_committed"), time.monotonic()
+        before = bench.read_counter("moves_committed")
+        began = time.monotonic()
         _, achieved = bench.writer(chains, rate).result()
         spilled = bench.read_counter("moves_committed") - before
         used = spilled / (time.monotonic() - began) / STORE_CHUNKS_PER_S
         bench.cluster.wait_until(lambda: not bench.read_counter("process.unsettled"), 60_000)
-        stored, usable = count_stored(False), count_stored(True)
+        stored = count_stored(False)
+        usable = count_stored(True)
         kept = stored / bench.read_counter("moves_committed")
     name = f"Unreachable share of a store {achieved / STORE_CHUNKS_PER_S:.1f} times too slow"
     yield name, f"{1 - usable / stored:.1%}", "5%"
@@ -234,7 +248,8 @@ def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
 
 def measure_hang(start: Start) -> Iterator[Row]:
     """Each prompt has four chunks on a node, then four in the bucket. A writer runs throughout."""
-    chains, rate = [make_chain(8) for _ in range(READERS)], 24
+    chains = [make_chain(8) for _ in range(READERS)]
+    rate = 24
 
     def run_load(seconds: int, prompts: list[Chain]) -> tuple[list[Any], int, int]:
         puts = [make_chain(8) for _ in range(seconds * rate // 8)]

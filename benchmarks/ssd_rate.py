@@ -39,7 +39,9 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 RATIO_MIN = 0.7
 """A full run fails below this share of fio's rate."""
-CHAIN_CHUNKS, DRAM_CHUNKS, SSD_CHUNKS = 4, 16, 112
+CHAIN_CHUNKS = 4
+DRAM_CHUNKS = 16
+SSD_CHUNKS = 112
 WARM_CHAINS, TIMED_CHAINS, OVERFLOW_CHAINS = range(6), range(6, 22), range(22, 36)
 """The first chains fill DRAM, the next ones still fit on the SSD, and the last ones do not."""
 
@@ -100,7 +102,8 @@ def measure_node(size: int) -> tuple[Transfer, Transfer, Transfer]:
         LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as cluster,
         ThreadPoolExecutor(ENGINES) as pool,
     ):
-        folder, node = cluster.data / "n1", cluster.nodes["n1"]
+        folder = cluster.data / "n1"
+        node = cluster.nodes["n1"]
 
         def transfer_chains(
             move: Callable[[pinfold.Connection, range, Buffers], int], chains: range
@@ -112,7 +115,8 @@ def measure_node(size: int) -> tuple[Transfer, Transfer, Transfer]:
                 )
 
             with pinfold.connect(cluster.endpoint, timeout_ms=60_000) as cache:
-                before, started = read_device_bytes(node.pid), time.monotonic()
+                before = read_device_bytes(node.pid)
+                started = time.monotonic()
                 moved = size * sum(pool.map(run_engine, range(ENGINES)))
                 after = read_device_bytes(node.pid)
                 read, written, cancelled = map(sub, after, before)
@@ -162,8 +166,10 @@ def format_rates(ours: Sequence[float], fio: Sequence[float]) -> tuple[str, str,
 
 
 def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:
-    rounds, has_fio = 3 if size is FULL else 1, shutil.which("fio") is not None
-    fio, transfers = [], []
+    rounds = 3 if size is FULL else 1
+    has_fio = shutil.which("fio") is not None
+    fio = []
+    transfers = []
     for number in range(rounds):
         log_progress(f"  round {number + 1}")
         if has_fio:

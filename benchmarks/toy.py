@@ -13,13 +13,17 @@ class ToyTransformer:
     def __init__(
         self, layers: int, heads: int, dim: int, vocabulary: int, device: str = "cpu"
     ) -> None:
-        rng, width = torch.Generator().manual_seed(0), heads * dim
-        self.heads, self.dim, self.device = heads, dim, device
+        rng = torch.Generator().manual_seed(0)
+        width = heads * dim
+        self.heads = heads
+        self.dim = dim
+        self.device = device
 
         def make_weights(*shape: int) -> Tensor:
             return (torch.randn(*shape, generator=rng) / width**0.5).to(device)
 
-        self.embedding, self.head = make_weights(vocabulary, width), make_weights(width, vocabulary)
+        self.embedding = make_weights(vocabulary, width)
+        self.head = make_weights(width, vocabulary)
         shapes = ((width, 3 * width), (width, width), (width, 2 * width), (2 * width, width))
         self.layers = [[make_weights(*shape) for shape in shapes] for _ in range(layers)]
 
@@ -31,7 +35,8 @@ class ToyTransformer:
 
         `past` holds the K and V of the preceding tokens, one tensor per layer.
         """
-        x, kv = self.embedding[tokens], []
+        x = self.embedding[tokens]
+        kv = []
         past_length = 0 if past is None else past[0].shape[2]
         mask = torch.ones(
             len(tokens), past_length + len(tokens), dtype=torch.bool, device=self.device

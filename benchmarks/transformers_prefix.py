@@ -20,7 +20,9 @@ from tempfile import TemporaryDirectory
 
 import pinfold
 
-MODEL, TOKENS, ROUNDS = "HuggingFaceTB/SmolLM2-135M-Instruct", 900, 3
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TOKENS = 900
+ROUNDS = 3
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 UNCACHED = "First token, uncached"
 
@@ -31,7 +33,8 @@ class Timer:
 
     @contextmanager
     def __call__(self, step: str) -> Iterator[None]:
-        wall, cpu = time.perf_counter(), time.process_time()
+        wall = time.perf_counter()
+        cpu = time.process_time()
         yield
         self.samples[step].append((time.perf_counter() - wall, time.process_time() - cpu))
 

@@ -133,10 +133,8 @@ def run(_size: RunSize) -> SectionResult:
         "Zipf": workloads.make_zipf_chains(),
         "Shifting": workloads.make_chains_with_changing_working_set(),
     }
-    title, head = (
-        "Hits relative to exact LRU, in the model of `pinfold plan`",
-        ("Blocks", *(f"{size:,}" for size in CAPACITIES)),
-    )
+    title = "Hits relative to exact LRU, in the model of `pinfold plan`"
+    head = ("Blocks", *(f"{size:,}" for size in CAPACITIES))
     result.tables.append(
         Table(title, head, [compare_with_lru(*stream) for stream in streams.items()])
     )

@@ -39,7 +39,9 @@ from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import ON_CPU, TUNED_MALLOC, make_kv_transfer_config, make_model
 from tests.engines.patches import limit_load_rate
 
-ROUNDS, ROUND_S, PROMPTS_PER_ROUND = 5, 1.0, 4
+ROUNDS = 5
+ROUND_S = 1.0
+PROMPTS_PER_ROUND = 4
 REQUEST_BYTES, LAYERS, BLOCKS_PER_CHUNK = 512 << 20, 32, 16
 """4,096 tokens of an 8B model."""
 
@@ -72,7 +74,8 @@ def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: 
 @contextmanager
 def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], None]]:
     """Store a request through a worker, and yield a function that loads it into the window."""
-    count, page_bytes = REQUEST_BYTES // chunk_bytes, chunk_bytes // LAYERS // BLOCKS_PER_CHUNK
+    count = REQUEST_BYTES // chunk_bytes
+    page_bytes = chunk_bytes // LAYERS // BLOCKS_PER_CHUNK
     kv = torch.randint(2**62, (LAYERS, count * BLOCKS_PER_CHUNK, page_bytes // 8))
     caches = SimpleNamespace(
         tensors=[SimpleNamespace(tensor=layer) for layer in kv.view(torch.int8)],
@@ -126,7 +129,8 @@ def make_copy_and_hash(chunk_bytes: int) -> Callable[[], None]:
 
 
 def measure_gb_per_s(move_request: Callable[[], None]) -> float:
-    started_s, requests = time.perf_counter(), 0
+    started_s = time.perf_counter()
+    requests = 0
     while (elapsed_s := time.perf_counter() - started_s) < ROUND_S:
         move_request()
         requests += 1
@@ -144,7 +148,8 @@ def run_beside_busy_thread(work: Callable[[], Any]) -> tuple[Any, float]:
     done = Event()
 
     def spin() -> float:
-        started_s, loops = time.perf_counter(), 0
+        started_s = time.perf_counter()
+        loops = 0
         # Python 3.11 optimizes a `while <condition>` loop only from its function's eighth call on.
         while True:
             if done.is_set():
@@ -167,7 +172,9 @@ def measure_same_host() -> Iterator[Result]:
 
 
 def measure_gil() -> Iterator[Result]:
-    kept, ratios, copy_and_hash = [], [], make_copy_and_hash(4 << 20)
+    kept = []
+    ratios = []
+    copy_and_hash = make_copy_and_hash(4 << 20)
     with store_request(4 << 20) as load:
         for _ in range(ROUNDS):
             _, alone = run_beside_busy_thread(partial(time.sleep, ROUND_S))
@@ -195,7 +202,8 @@ def measure_encrypted() -> Iterator[Result]:
 
 def measure_recompute() -> Iterator[Result]:
     """The engines start without measurements, and all of their requests are hits."""
-    prompt, chunks = make_prompt(1, 3 * 256 + 64), 3
+    prompt = make_prompt(1, 3 * 256 + 64)
+    chunks = 3
 
     def time_first_token(engine: Any, **options: Any) -> tuple[float, bool]:
         engine.reset("plain")

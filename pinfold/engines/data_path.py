@@ -82,7 +82,8 @@ def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
         status = cache.stat(node.address, timeout_ms=PROBE_MS)
     except CallFailed:
         return None
-    loop, has_keys = cache._loop, bool(public_key_of(node.address))
+    loop = cache._loop
+    has_keys = bool(public_key_of(node.address))
     loops = [c.loop for c in loop.router.cells.values()] if isinstance(loop, CellLoop) else [loop]
     for each in loops:
         wire: Any = each._wire

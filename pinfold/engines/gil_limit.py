@@ -26,7 +26,8 @@ class ThreadLimit:
     """Falls by one thread per batch, and rises more slowly: a busy thread can miss a release."""
 
     def __init__(self, threads_max: int, shard_bytes: int) -> None:
-        self._threads_max, self._level = threads_max, float(threads_max)
+        self._threads_max = threads_max
+        self._level = float(threads_max)
         self._is_small = shard_bytes <= SMALL_SHARD_BYTES
 
     @property

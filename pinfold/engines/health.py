@@ -23,7 +23,8 @@ class Health:
     """
 
     def __init__(self, endpoint: str | list[str], log: logging.Logger) -> None:
-        self._endpoint, self._log = endpoint, log
+        self._endpoint = endpoint
+        self._log = log
         self._lock = Lock()
         self._is_down = False
         self._quiet_until: dict[str, float] = {}

@@ -105,12 +105,10 @@ class Identity:
         revision = revision and revision.removeprefix("\ufeff")
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
-        self._model, self._digest, self._file, self._log = (
-            model,
-            hash_json_value(parts),
-            revision_file,
-            log,
-        )
+        self._model = model
+        self._digest = hash_json_value(parts)
+        self._file = revision_file
+        self._log = log
         self._last_read = self._read_revision_file()
         file_revision, written_ns = self._last_read
         log.info(

@@ -35,7 +35,10 @@ class Inventory:
     """
 
     def __init__(self, chunks: Chunks, limit: int, stored: Listener, removed: Listener) -> None:
-        self._chunks, self._limit, self._stored, self._removed = chunks, limit, stored, removed
+        self._chunks = chunks
+        self._limit = limit
+        self._stored = stored
+        self._removed = removed
         self._entries = OrderedDict[Any, Entry]()
         self._unpolled: list[Any] = []
         self._lock = RLock()  # also held during the callbacks, to keep them in order

@@ -39,7 +39,8 @@ class LiveWeights:
 
         Raises `Unidentified` if the model's output depends on more than its weights.
         """
-        tensors, modules = {}, []
+        tensors = {}
+        modules = []
         for name, module in self._model.named_modules(remove_duplicate=False):
             state = vars(module)
             for hook in (*module._forward_hooks.values(), *module._forward_pre_hooks.values()):

@@ -34,7 +34,9 @@ class _SharedClock:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._fetches, self._changed_s, self._share_s = 0, 0.0, 0.0
+        self._fetches = 0
+        self._changed_s = 0.0
+        self._share_s = 0.0
 
     def add_fetches(self, count: int) -> float:
         """Return the time that a fetch would have been charged if it had always been in flight."""
@@ -42,7 +44,8 @@ class _SharedClock:
             now_s = monotonic()
             if self._fetches:
                 self._share_s += (now_s - self._changed_s) / self._fetches
-            self._fetches, self._changed_s = self._fetches + count, now_s
+            self._fetches = self._fetches + count
+            self._changed_s = now_s
             return self._share_s
 
 
@@ -82,7 +85,10 @@ class LoadPipeline:
         threads: int,
         timeout_ms: int,
     ) -> None:
-        self._chunks, self._window, self._copier, self._threads = chunks, window, copier, threads
+        self._chunks = chunks
+        self._window = window
+        self._copier = copier
+        self._threads = threads
         self._timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
         self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
         self._stalled_until_s = 0.0
@@ -125,7 +131,8 @@ class LoadPipeline:
         try:
             task(load, *args)
         except Exception as error:  # noqa: BLE001  # reported through the result
-            load.has_failed, load.error = True, error
+            load.has_failed = True
+            load.error = error
         with self._lock:
             load.tasks -= 1
             if load.tasks:
@@ -163,7 +170,8 @@ class LoadPipeline:
 
     def _choose_batch_size(self, shards: int) -> int:
         """Give every thread a batch, and leave rows for the one that is uploading."""
-        row_bytes, threads = self._copier.row_bytes, self._limit.threads
+        row_bytes = self._copier.row_bytes
+        threads = self._limit.threads
         bytes_max = BATCH_BYTES_MAX * (2 if threads == 1 else 1)
         share = max(-(-shards // self._threads), BATCH_BYTES_MIN // row_bytes)
         limit = min(bytes_max // row_bytes, self._window.rows // (self._threads + 1))
@@ -181,7 +189,8 @@ class LoadPipeline:
         rows = self._window.take(len(batch), is_cancelled)
         if rest := batch[len(rows) :]:
             load.batches.appendleft((part, rest))
-        batch, is_fetched = batch[: len(rows)], False
+        batch = batch[: len(rows)]
+        is_fetched = False
         try:
             is_fetched = bool(rows) and self._fetch(load, part, batch, rows)
         finally:
@@ -212,7 +221,8 @@ class LoadPipeline:
         return is_fetched
 
     def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:
-        job, pieces = load.job, [piece for _, piece in batch]
+        job = load.job
+        pieces = [piece for _, piece in batch]
         try:
             if load.is_probe:
                 return

@@ -114,8 +114,10 @@ class BlockCopier(ABC):
 
     def __init__(self, groups: Sequence[Sequence[Any]], blocks_per_chunk: int) -> None:
         first = next(tensor for group in groups for tensor in group)
-        self.device, self.is_cuda = first.device, first.is_cuda
-        self._groups, self._blocks_per_chunk = groups, blocks_per_chunk
+        self.device = first.device
+        self.is_cuda = first.is_cuda
+        self._groups = groups
+        self._blocks_per_chunk = blocks_per_chunk
         self.chunk_bytes = [
             blocks_per_chunk * sum(tensor.shape[1] for tensor in group) or PAGE_BYTES
             for group in groups
@@ -169,7 +171,8 @@ class CpuCopier(BlockCopier):
 
     def _split_chunk_by_tensor(self, piece: Piece, host_row: Any) -> Iterator[tuple[Any, Any]]:
         """Yield each stack of the piece's layers, with the piece's part of the row for it."""
-        chunk, start = host_row.numpy(), 0
+        chunk = host_row.numpy()
+        start = 0
         blocks = slice(piece.first, piece.first + len(piece.block_ids))
         for stack in self._stacks[piece.group]:
             layers, _, width = stack.shape
@@ -222,7 +225,8 @@ class GpuCopier(BlockCopier):
             pieces = [piece for piece, _ in chunks]
             raise IndexError(f"a block is outside the KV cache or its chunk: {pieces}")
         offsets = (widths.cumsum() - widths) * self._blocks_per_chunk
-        device, host = starts + ids * strides, rows + offsets + positions * widths
+        device = starts + ids * strides
+        host = rows + offsets + positions * widths
         return _merge_adjacent_ranges(device.T, host.T, widths)
 
     def _copy_and_wait(

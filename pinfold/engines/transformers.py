@@ -124,12 +124,10 @@ class PrefixCache:
         require_attributes(
             self._engine, model, "_prepare_generation_config", "config._attn_implementation"
         )
-        self.model, self._cache, self._chunk_tokens, self._tenant = (
-            model,
-            cache,
-            chunk_tokens,
-            tenant,
-        )
+        self.model = model
+        self._cache = cache
+        self._chunk_tokens = chunk_tokens
+        self._tenant = tenant
         # Keep the model's own method, because the caller may replace it with `self.generate`.
         owner = getattr(model.generate, "__self__", None)
         self._generate_uncached: Callable[..., Any] = (
@@ -190,7 +188,8 @@ class PrefixCache:
             )
         except (_Uncacheable, Unidentified) as reason:
             self._warn_once(f"running uncached: {reason}")
-            model_state, tokens = None, []
+            model_state = None
+            tokens = []
         if model_state is None or len(tokens) < self._chunk_tokens:
             return self._generate_uncached(**arguments)
         chain = chain_keys(
@@ -214,8 +213,10 @@ class PrefixCache:
         return output
 
     def _identify_model(self) -> _ModelState:
-        model, config = self.model, self.model.config
-        fields, device = extract_model_config_fields(config), model.device.type
+        model = self.model
+        config = self.model.config
+        fields = extract_model_config_fields(config)
+        device = model.device.type
         adapters = getattr(model, "peft_config", {})
         if reason := find_reason_not_to_reuse(model, fields):
             raise _Uncacheable(reason)
@@ -231,7 +232,8 @@ class PrefixCache:
                 for name, each in adapters.items()
             },
         }
-        state, model_state = hash_json_value([weights, parts, model.device]), self._model_state
+        state = hash_json_value([weights, parts, model.device])
+        model_state = self._model_state
         if model_state is None or model_state.state != state:
             model_state = self._model_state = _ModelState(
                 state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe_kv_shapes()
@@ -285,7 +287,8 @@ class PrefixCache:
         if not isinstance(ids, torch.Tensor) or ids.ndim != 2 or len(ids) != 1:
             raise _Uncacheable("only one prompt per call is supported")
         tokens: list[int] = ids[0].tolist()
-        mask, eos_ids = options.get("attention_mask"), config.eos_token_id
+        mask = options.get("attention_mask")
+        eos_ids = config.eos_token_id
         if mask is None:  # generate() then masks the padding token, unless it also ends sequences
             is_padded = config.pad_token_id in tokens and config.pad_token_id not in (
                 eos_ids if isinstance(eos_ids, list) else [eos_ids]

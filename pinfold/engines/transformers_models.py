@@ -61,7 +61,8 @@ def find_reason_not_to_reuse(model: Any, fields: dict[str, Any]) -> str:
 
 
 def _find_reason_in_module(module: Any) -> str:
-    kind, state = type(module), vars(module)
+    kind = type(module)
+    state = vars(module)
     if "config" in state and not kind.__module__.startswith(("transformers.", "peft.")):
         return f"the class {kind.__name__} is not part of transformers"
     if not state.get("is_causal", True):

@@ -15,8 +15,10 @@ class WeightTracker:
     """
 
     def __init__(self, identity: Identity, checksum: str | None, log: Logger = LOG) -> None:
-        self._identity, self._log = identity, log
-        self._name, self._named_checksum = identity.name, checksum
+        self._identity = identity
+        self._log = log
+        self._name = identity.name
+        self._named_checksum = checksum
         self._has_foreign_kv = False
         """The engine's own cache may hold KV of other weights than the named ones."""
 
@@ -51,7 +53,8 @@ class WeightTracker:
                     "the weights that this engine has at every reset, pause and sleep",
                     "the same weights a new name" if is_renamed else "other weights the same name",
                 )
-            self._name, self._named_checksum = self._identity.name, checksum
+            self._name = self._identity.name
+            self._named_checksum = checksum
         else:
             self.compare_checksum(checksum)
 

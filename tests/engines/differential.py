@@ -43,13 +43,16 @@ class References:
     """Random models, and for each a running engine without a connector."""
 
     def __init__(self, folder, stack):
-        self._folder, self._stack, self._engines = folder, stack, {}
+        self._folder = folder
+        self._stack = stack
+        self._engines = {}
         # Even without a cache, vLLM on a CPU fails on batches in which only some requests have one.
         self.adapters = [(n, make_lora(folder / f"lora-{n}", n)) for n in (1, 2)]
 
     def get_model(self, variation, weights):
         name = "image" if variation.task == "image" else variation.family
-        folder, seed = self._folder / f"{name}-{weights}", 7 if weights == "original" else 8
+        folder = self._folder / f"{name}-{weights}"
+        seed = 7 if weights == "original" else 8
         if folder.exists():
             return folder
         if name == "image":
@@ -83,7 +86,8 @@ class Scenario:
     def run(self, folder):
         """Run two engines, one after the other, on a cluster that loses chunks."""
         rng = self._rng = random.Random(self.seed)
-        variation, (first, second) = self.variation, self.variation.engines
+        variation = self.variation
+        (first, second) = self.variation.engines
         extra = rng.choice([{}, {}, {"blocks_per_chunk": 2}]) | rng.choice(
             [{}, {"cpu_bytes_to_use": 8 << 20}]
         )
@@ -121,7 +125,8 @@ class Scenario:
                 )
                 self._ask(llm, undisturbed)
             with self._start_engine(cluster, second, extra, options) as llm:
-                answer, chunk_tokens = self._ask(llm, undisturbed), llm.chunk_tokens()
+                answer = self._ask(llm, undisturbed)
+                chunk_tokens = llm.chunk_tokens()
                 for prompt in prompts:
                     self._ask(llm, prompt)
                 self._run_batch(llm, cluster, cache, prompts)
@@ -147,7 +152,8 @@ class Scenario:
 
     @contextmanager
     def _start_engine(self, cluster, engine, extra, options):
-        variation, self._uuids = self.variation, {}
+        variation = self.variation
+        self._uuids = {}
         extra = extra | variation.extra | {"tier": engine.tier}
         transfer = make_kv_transfer_config(cluster.endpoint, **extra)
         transfer["kv_connector_module_path"] = self.connector_module
@@ -216,7 +222,8 @@ class Scenario:
         if (key := (self._weights, str(prompt))) not in self._expected:
             reference = self.references.get_engine(self.variation, self._weights)
             self._expected[key] = reference.ask(prompt, salt=uuid4().hex, tokens=NEW_TOKENS, top=5)
-        expected, tolerance = self._expected[key], TOLERANCE.get(self.variation.family, 0.002)
+        expected = self._expected[key]
+        tolerance = TOLERANCE.get(self.variation.family, 0.002)
         assert expected["cached"] == 0
         self.counts["answers"] += 1
         self.counts["cached"] += answer["cached"]

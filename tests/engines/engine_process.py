@@ -41,7 +41,8 @@ SMALL = {
 def run_headless_vllm_worker_host(model, options):
     """Run the other half of an engine, like `vllm serve --headless`, with its own /dev/shm."""
     libc = ctypes.CDLL(None)
-    new_mount_namespace, recursively_private = 0x20000, 0x44000
+    new_mount_namespace = 0x20000
+    recursively_private = 0x44000
     if not libc.unshare(new_mount_namespace):  # needs root; otherwise /dev/shm stays shared
         assert not libc.mount(b"none", b"/", None, recursively_private, None)
         assert not libc.mount(b"none", b"/dev/shm", b"tmpfs", 0, None)
@@ -111,7 +112,8 @@ class Engine:
         if options.get("pipeline_parallel_size", 1) > 1:
             # In eager mode on a CPU, nothing else allocates the buffers between the stages.
             self.llm.collective_rpc("execute_dummy_batch")
-        self._request_ids, self._requests = count(), []
+        self._request_ids = count()
+        self._requests = []
         self._pools = options.get("runner") == "pooling"
 
     def _make_params(self, tokens, params=None, top=0):

@@ -28,7 +28,8 @@ from tests.engines.helpers import ON_CPU, PATHS, TUNED_MALLOC, make_kv_transfer_
 from tests.engines.patches import use_tcp
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TOKENS, CACHED_TOKENS = 1_030, 1_024
+TOKENS = 1_030
+CACHED_TOKENS = 1_024
 SETTINGS = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.tenant": "default"}
 NO_CLUSTER = "none"
 

@@ -23,7 +23,9 @@ class EngineProxy:
     """A proxy for the methods of `engine_process.Engine` in a forked process."""
 
     def __init__(self, process, pipe, output):
-        self.process, self._pipe, self._output = process, pipe, output
+        self.process = process
+        self._pipe = pipe
+        self._output = output
 
     def read_log(self):
         self._output.seek(0)

@@ -121,7 +121,8 @@ def replace_model_runner(_):
     warm_up = CPUWorker.compile_or_warm_up_model
 
     def warm_up_and_replace(worker):
-        times, worker.model_runner = warm_up(worker), NewRunner(worker.model_runner)
+        times = warm_up(worker)
+        worker.model_runner = NewRunner(worker.model_runner)
         return times
 
     CPUWorker.compile_or_warm_up_model = warm_up_and_replace
@@ -148,7 +149,8 @@ def limit_load_rate(_, chunk_s):
     """Load as through one link that takes this long for each chunk."""
     from pinfold.engines.chunks import Chunks
 
-    load, link = Chunks.load, Lock()
+    load = Chunks.load
+    link = Lock()
 
     def wait_and_load(chunks, targets, timeout_ms):
         with link:

@@ -14,10 +14,8 @@ def reset_prefix_cache_twice(engine):
 def allocate_block_and_list_reallocated(engine):
     """Allocate one new block, and return the blocks that vLLM then knows to be reallocated."""
     connector = engine.core.scheduler.connector
-    new, cached = (
-        SimpleNamespace(block_id=5, block_hash=None),
-        SimpleNamespace(block_id=6, block_hash=b"hit"),
-    )
+    new = SimpleNamespace(block_id=5, block_hash=None)
+    cached = SimpleNamespace(block_id=6, block_hash=b"hit")
     connector.update_state_after_alloc(
         SimpleNamespace(request_id="other"), SimpleNamespace(blocks=([cached, new],)), 0
     )

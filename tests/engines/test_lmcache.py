@@ -96,7 +96,8 @@ def test_lmcache_servers_share_chunks_only_with_equal_dtype(cluster: LocalCluste
 
 @SLOW
 def test_documented_lmcache_command_reports_the_adapter(cluster: LocalCluster) -> None:
-    port, http = find_free_port(), find_free_port()
+    port = find_free_port()
+    http = find_free_port()
     command = [
         *read_command_from_docs("lmcache", cluster.endpoint),
         "--l1-size-gb",

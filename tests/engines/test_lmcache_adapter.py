@@ -41,7 +41,8 @@ def make_layout(shape=(2, 4, 256), dtype="bfloat16"):
 def make_memory_object(layout=None):
     """Return an LMCache memory object filled with random bytes."""
     layout = layout or make_layout()
-    [shape], [dtype] = layout.shapes, layout.dtypes
+    [shape] = layout.shapes
+    [dtype] = layout.dtypes
     data = torch.frombuffer(
         bytearray(os.urandom(shape.numel() * dtype.itemsize)), dtype=torch.uint8
     )
@@ -133,7 +134,9 @@ def make_random_lmcache_memory_objects(count: int) -> list[MemoryObj]:
 
 
 def test_lmcache_server_loads_chunks_stored_by_another(server: Callable[..., Any]) -> None:
-    first, second, objects = server(), server(), make_random_lmcache_memory_objects(3)
+    first = server()
+    second = server()
+    objects = make_random_lmcache_memory_objects(3)
     assert store_chunks(first, KEYS[:3], objects) == 3 * SIZE
     assert lookup_and_lock(second, KEYS) == [True, True, True, False]
     target = [make_memory_object() for _ in KEYS]
@@ -187,7 +190,9 @@ def test_lmcache_server_warns_about_what_it_cannot_see(server, adapter, caplog, 
 
 def test_lmcache_chunk_of_70b_model_round_trips(server):
     layout = make_layout((2, 80, 256, 1_024))
-    instance, source, target = server(), make_memory_object(layout), make_memory_object(layout)
+    instance = server()
+    source = make_memory_object(layout)
+    target = make_memory_object(layout)
     assert store_chunks(instance, KEYS[:1], [source]) == 80 << 20
     assert (
         lookup_and_lock(instance, KEYS[:1], layout)
@@ -236,7 +241,8 @@ def test_lookup_pins_chunks_until_lmcache_unlocks_them_all(
 
 
 def test_missing_chunk_is_reported_and_others_load(server: Callable[..., Any]) -> None:
-    instance, objects = server(), make_random_lmcache_memory_objects(3)
+    instance = server()
+    objects = make_random_lmcache_memory_objects(3)
     store_chunks(instance, KEYS[:3], objects)
     instance.delete([KEYS[1], KEYS[3]])
     assert list_listener_events(instance)[-1] == ("deleted", [KEYS[1]])
@@ -248,7 +254,8 @@ def test_missing_chunk_is_reported_and_others_load(server: Callable[..., Any]) -
 def test_serialized_chunk_may_be_smaller_than_its_buffer(
     server: Callable[..., Any], cache: LocalCache
 ) -> None:
-    instance, buffer = server(layout="zstd of bfloat16"), make_memory_object()
+    instance = server(layout="zstd of bfloat16")
+    buffer = make_memory_object()
     small = make_memory_object(make_layout((101,), "uint8"))
     store_chunks(instance, KEYS[:1], [small])
     assert lookup_and_lock(instance, KEYS[:1], MemoryLayoutDesc([], [])) == [True]

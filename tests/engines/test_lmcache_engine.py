@@ -88,7 +88,8 @@ class Engine:
     """`vllm serve` and its own LMCache server, both started with the documented commands."""
 
     def __init__(self, model, endpoint):
-        self.model, self.endpoint = model, endpoint
+        self.model = model
+        self.endpoint = endpoint
 
     @contextmanager
     def run(self):

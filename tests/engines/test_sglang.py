@@ -32,7 +32,8 @@ from tests.support.processes import wait_until
 
 pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
-PAGE, PAGES = 8, 8
+PAGE = 8
+PAGES = 8
 KEYS = [f"{number:064x}" for number in range(PAGES)]
 PLACE = {
     "tp_rank": 0,
@@ -107,10 +108,8 @@ def make_host_pool(dtype: Any, layout: str, page: int = PAGE, head_dim: int = 16
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
-    layers, null_pointers = (
-        tuple(torch.zeros(PAGE * PAGES, 2, head_dim, dtype=dtype) for _ in range(3)),
-        torch.zeros(3, dtype=torch.uint64),
-    )
+    layers = tuple(torch.zeros(PAGE * PAGES, 2, head_dim, dtype=dtype) for _ in range(3))
+    null_pointers = torch.zeros(3, dtype=torch.uint64)
     buffers = KVBuffers(
         k=layers,
         v=layers,
@@ -231,7 +230,8 @@ def test_second_sglang_server_loads_equal_bytes(storage_factory, empty_tenant_op
     import torch
 
     first, second = storage_factory(interface_v1=interface), storage_factory(interface_v1=interface)
-    pool, target_pool = first.mem_pool_host, second.mem_pool_host
+    pool = first.mem_pool_host
+    target_pool = second.mem_pool_host
     pool.kv_buffer.copy_(torch.rand(pool.kv_buffer.shape))
     if interface:
         store_pages(first, KEYS[:6])
@@ -312,10 +312,8 @@ def test_sglang_pages_are_chained_to_their_prefix(storage_factory, empty_tenant_
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
 
-    storage, info = (
-        store_pages(storage_factory(), KEYS[:2]),
-        HiCacheStorageExtraInfo(prefix_keys=KEYS[:2]),
-    )
+    storage = store_pages(storage_factory(), KEYS[:2])
+    info = HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
     with connect(empty_tenant_options["endpoint"]) as client:
         records = [client.describe(storage._make_key(key)) for key in KEYS[:4]]
@@ -336,11 +334,9 @@ def test_sglang_ranks_share_pages_only_if_their_kv_is_identical(storage_factory)
 
 def test_after_clear_servers_share_new_pages_only_with_named_revision(storage_factory, tmp_path):
     file = tmp_path / "revision"
-    one, other, unnamed = (
-        storage_factory(revision_file=str(file)),
-        storage_factory(revision_file=str(file)),
-        storage_factory(),
-    )
+    one = storage_factory(revision_file=str(file))
+    other = storage_factory(revision_file=str(file))
+    unnamed = storage_factory()
     file.write_text("v2")
     one.clear()
     unnamed.clear()

@@ -117,7 +117,8 @@ def start_mla_ranks(storage_factory, monkeypatch):
 
 def test_mla_ranks_still_share_pages_after_cache_is_cleared(start_mla_ranks):
     """Only rank 0 stores, and a page is a hit only if every rank finds it."""
-    ranks, other_server = start_mla_ranks(), start_mla_ranks()
+    ranks = start_mla_ranks()
+    other_server = start_mla_ranks()
     for _ in range(2):
         for storage in ranks + other_server:
             storage.clear()
@@ -131,14 +132,17 @@ def test_mla_ranks_still_share_pages_after_cache_is_cleared(start_mla_ranks):
     [{"load_format": "dummy"}, {"weight_version": "2"}, {"quantization_param_path": "/absent"}],
 )
 def test_mla_ranks_share_pages_even_if_server_shares_none(start_mla_ranks, resolved):
-    ranks, other_server = start_mla_ranks(resolved=resolved), start_mla_ranks(resolved=resolved)
+    ranks = start_mla_ranks(resolved=resolved)
+    other_server = start_mla_ranks(resolved=resolved)
     store_pages(ranks[0])
     assert [each.batch_exists(KEYS) for each in ranks + other_server] == [2, 2, 0, 0]
 
 
 def test_load_overtakes_a_blocked_store(storage_factory, monkeypatch):
     """SGLang has one thread for each direction, and the backend adds no queue between them."""
-    storage, entered, resume = storage_factory(threads=1), Semaphore(0), Event()
+    storage = storage_factory(threads=1)
+    entered = Semaphore(0)
+    resume = Event()
     store_pages(storage)
 
     def wait_for_resume_then_store(groups, **_):

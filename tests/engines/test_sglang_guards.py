@@ -149,7 +149,8 @@ def test_decode_offloading_warns_at_start(storage_factory, caplog):
 def test_changed_pool_or_backup_rule_is_refused(storage_factory, monkeypatch):
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 
-    storage, pool = storage_factory(), make_mamba_pool()
+    storage = storage_factory()
+    pool = make_mamba_pool()
     del pool.temporal_dtype
     with pytest.raises(RuntimeError, match="MambaPoolHost has no temporal_dtype"):
         storage.register_mem_host_pool_v2(pool, "mamba")

@@ -22,7 +22,8 @@ from tests.engines.probes import count_chunks_kept_for_kv_events
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
-PROMPT, ALL = make_prompt(5, 780), 768
+PROMPT = make_prompt(5, 780)
+ALL = 768
 PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1, "settle": False}
 SOURCE = Path(os.environ.get("PINFOLD_VLLM_SOURCE", "."))
 THEIR_TESTS = "tests/v1/kv_offload/tiering/test_fs_tier.py"
@@ -114,7 +115,8 @@ def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_p
     from vllm.config import KVEventsConfig
     from vllm.distributed.kv_events import KVEventBatch
 
-    address, events = f"ipc://{tmp_path_factory.mktemp('events')}/socket", []
+    address = f"ipc://{tmp_path_factory.mktemp('events')}/socket"
+    events = []
 
     def published_hashes(kind):
         llm.ask([5], tokens=1)  # an idle engine publishes nothing

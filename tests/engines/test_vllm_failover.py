@@ -21,7 +21,8 @@ def test_vllm_output_is_unchanged_by_directory_failover():
         ChaosCluster(options) as cluster,
         run_vllm_servers(MODEL, cluster.endpoint) as [(one, _), (other, _)],
     ):
-        cache, words = cluster.connect(), (ROOT / "LICENSE").read_text().split()
+        cache = cluster.connect()
+        words = (ROOT / "LICENSE").read_text().split()
         prompts = [" ".join(words[start : start + 260]) for start in range(0, 500, 100)]
 
         def count_stored_groups():
@@ -54,7 +55,8 @@ def test_vllm_keeps_its_hits_while_etcd_is_down():
         ChaosCluster(options) as cluster,
         run_vllm_servers(MODEL, cluster.endpoint, "--no-enable-prefix-caching", count=1) as servers,
     ):
-        [(engine, _)], words = servers, (ROOT / "LICENSE").read_text().split()
+        [(engine, _)] = servers
+        words = (ROOT / "LICENSE").read_text().split()
         prompts = [" ".join(words[start : start + 260]) for start in range(0, 300, 100)]
 
         def ask():

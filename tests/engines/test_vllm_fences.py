@@ -23,7 +23,9 @@ def test_v2_model_runner_waits_for_kv_saves_before_zeroing_blocks(monkeypatch, i
 
     runner_class = import_module("vllm.v1.worker.gpu.model_runner").GPUModelRunner
     monkeypatch.setattr(runner_class, "update_requests", runner_class.update_requests)
-    calls, runner, output = [], MagicMock(), MagicMock()
+    calls = []
+    runner = MagicMock()
+    output = MagicMock()
     monkeypatch.setattr("numpy.minimum", MagicMock())
     runner.kv_block_zeroer.zero_block_ids = calls.append
     group = connector = MagicMock(PinfoldConnector, handle_preemptions=calls.append)

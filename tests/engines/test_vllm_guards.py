@@ -178,7 +178,8 @@ def test_partly_filled_sliding_window_chunk_is_not_stored(
     empty_tenant_options, tmp_path, options, cached
 ):
     """A hit on the device lacks the blocks before the sliding window."""
-    model, prompt = make_model(tmp_path / "model", family="Gemma2"), make_prompt(1, 300)
+    model = make_model(tmp_path / "model", family="Gemma2")
+    prompt = make_prompt(1, 300)
     extra = {"tenant": empty_tenant_options["tenant"]} | options
     with start_engine(model, empty_tenant_options["endpoint"], extra) as first:
         first.ask(prompt, params={"max_offload_tokens": 0})

@@ -12,7 +12,8 @@ from tests.engines.helpers import SLOW, list_run_lengths, make_lora, make_model,
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
-PROMPT, ALL = make_prompt(5), 512
+PROMPT = make_prompt(5)
+ALL = 512
 YARN = {
     "rope_type": "yarn",
     "factor": 4.0,
@@ -83,7 +84,8 @@ def engine_pair_runner(tmp_path_factory):
 
     Cases with equal first engines share that engine's run and tenant.
     """
-    folder, tenants = tmp_path_factory.mktemp("identity"), {}
+    folder = tmp_path_factory.mktemp("identity")
+    tenants = {}
 
     def run_engine(
         tenant,
@@ -134,7 +136,8 @@ def test_only_equivalent_vllm_engines_share_kv(engine_pair_runner, first, change
 
 
 def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path):
-    file, trained = tmp_path / "revision", make_model(tmp_path / "trained", 8)
+    file = tmp_path / "revision"
+    trained = make_model(tmp_path / "trained", 8)
     extra = {"model": "policy", "revision_file": str(file)}
     file.write_text("step-1\n")
     with (

@@ -19,7 +19,8 @@ from tests.engines.variations import LAYOUTS
 from tests.support.processes import wait_until
 
 pytestmark = require_engine("vllm")
-PROMPT, HOUR_S = make_prompt(1), 3_600
+PROMPT = make_prompt(1)
+HOUR_S = 3_600
 OPTIONS = {"disable_log_stats": False, "worker_extension_cls": "tests.engines.faults.WorkerFaults"}
 
 
@@ -65,7 +66,8 @@ def test_idle_engine_recomputes_slow_hits_until_they_recover(cluster, tmp_path, 
 
         assert llm.reset("plain")
         others = llm.add_requests([[5]], 900)
-        [name], answers = llm.add_requests([PROMPT], 1), {}
+        [name] = llm.add_requests([PROMPT], 1)
+        answers = {}
         while name not in answers:
             answers |= llm.run_steps(1)
         assert answers[name]["cached"] == 512, "an engine with one other request loads"

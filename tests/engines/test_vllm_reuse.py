@@ -59,7 +59,8 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
     with connect(cluster.endpoint) as cache:
         assert sum(list_run_lengths(cache)) == 2 + (not is_counted)
     with start_engine(image_model, cluster.endpoint, extra, **IMAGES | flags) as llm:
-        blue, named = llm.ask(show("blue")), llm.ask(show("blue", uuid="photo-1"))
+        blue = llm.ask(show("blue"))
+        named = llm.ask(show("blue", uuid="photo-1"))
         assert (blue["cached"], named["cached"]) == (0, 0)
         assert named["tokens"] == blue["tokens"] != red["tokens"]
         again = llm.ask(show("red"))

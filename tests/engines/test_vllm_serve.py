@@ -35,7 +35,8 @@ def list_staging_pools():
 
 
 def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
-    text, before = " ".join((ROOT / "LICENSE").read_text().split()[:480]), list_staging_pools()
+    text = " ".join((ROOT / "LICENSE").read_text().split()[:480])
+    before = list_staging_pools()
     with (
         run_vllm_servers(MODEL, cluster.endpoint) as [(one, process), (other, _)],
         connect(cluster.endpoint) as cache,

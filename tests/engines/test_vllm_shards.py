@@ -34,7 +34,8 @@ PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1}
 )
 def test_one_and_two_ranks_share_all_whole_chunks(cluster, tmp_path, family, heads, shards):
     model = make_model(tmp_path / "model", **MODELS[family], num_key_value_heads=heads)
-    extra, options = {"shards": shards}, ENGINE_OPTIONS.get(family, {})
+    extra = {"shards": shards}
+    options = ENGINE_OPTIONS.get(family, {})
     with (
         start_engine(model, cluster.endpoint, extra, **options) as one,
         start_engine(model, cluster.endpoint, extra, **options | TP2) as two,

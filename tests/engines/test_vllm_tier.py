@@ -65,7 +65,9 @@ class TieringManagerHarness:
                 )
                 stack.callback(worker.cleanup)
             self.manager = spec.get_manager()
-        self.base, self.size, [self.tier] = base, size, self.manager.secondary_tiers
+        self.base = base
+        self.size = size
+        [self.tier] = self.manager.secondary_tiers
         self.trigger = (
             {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
         )
@@ -83,7 +85,8 @@ class TieringManagerHarness:
         return not self.manager.has_pending_work()
 
     def store(self, keys=KEYS, wait=True):
-        request, content = self.start_request(), [os.urandom(self.size) for _ in keys]
+        request = self.start_request()
+        content = [os.urandom(self.size) for _ in keys]
         prepared = self.manager.prepare_store(keys, request, **self.trigger)
         if prepared.keys_to_store:
             for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
@@ -138,7 +141,8 @@ def tiering_manager_factory(empty_tenant_options):
 def test_second_engine_loads_equal_bytes_and_releases_pins(
     tiering_manager_factory, empty_tenant_options
 ):
-    content, second = tiering_manager_factory().store(KEYS[:3]), tiering_manager_factory()
+    content = tiering_manager_factory().store(KEYS[:3])
+    second = tiering_manager_factory()
     assert second.load() == content
     assert second.tier._chunks.take_counts() == {"hit": 3, "miss": 1, "loaded": 3}
     assert second.tier._chunks.take_times_us().keys() == {"lookup", "load"}
@@ -229,11 +233,10 @@ def test_prefix_cache_reset_hides_previously_stored_chunks(tiering_manager_facto
 def test_evicted_chunk_emits_removal_event_and_is_stored_again(
     tiering_manager_factory, empty_tenant_options
 ):
-    first, second = (
-        tiering_manager_factory({"enable_kv_events": True}),
-        tiering_manager_factory({"keep": "0B"}),
-    )
-    content, request = first.store(), second.start_request()
+    first = tiering_manager_factory({"enable_kv_events": True})
+    second = tiering_manager_factory({"keep": "0B"})
+    content = first.store()
+    request = second.start_request()
     assert first.take_storage_events() == [(False, KEYS)]
     wait_until(
         lambda: (

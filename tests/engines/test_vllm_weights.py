@@ -34,7 +34,8 @@ def trained(model, tmp_path_factory):
     from safetensors.torch import load_file, save_file
 
     folder = shutil.copytree(model, tmp_path_factory.mktemp("trained") / "model")
-    name, file = "model.layers.0.self_attn.v_proj.weight", folder / "model.safetensors"
+    name = "model.layers.0.self_attn.v_proj.weight"
+    file = folder / "model.safetensors"
     other = load_file(make_model(folder.with_name("other"), 8) / file.name)
     save_file(load_file(model / file.name) | {name: other[name]}, file)
     return folder
@@ -42,7 +43,8 @@ def trained(model, tmp_path_factory):
 
 @pytest.fixture(scope="module", params=CONFIGURATIONS)
 def engine_pair(request, module_cluster, model):
-    extra, options = {"tenant": request.param.replace(" ", "-")}, LAYOUTS.get(request.param, {})
+    extra = {"tenant": request.param.replace(" ", "-")}
+    options = LAYOUTS.get(request.param, {})
     if request.param == "staging pool":
         extra["eviction_policy"] = "lru"
     elif request.param == "layerwise reloads":  # vLLM 0.36 otherwise writes the weights in place
@@ -87,7 +89,8 @@ def test_sharing_continues_while_the_weights_are_equal(engines, model, reset):
 
 @pytest.mark.parametrize("reset", RESETS)
 def test_updated_engine_shares_nothing_until_it_has_the_old_weights(engines, model, trained, reset):
-    (one, other), prompt = engines, next(PROMPTS)
+    (one, other) = engines
+    prompt = next(PROMPTS)
     before = one.ask(prompt)
     assert one.reload_weights(trained, reset)
     assert one.check(prompt) == 0
@@ -165,7 +168,8 @@ def test_identity_follows_a_weight_transfer_in_several_calls(engines, model, tra
 
 
 def test_kv_of_other_weights_in_the_engine_is_never_shared(engines, model, trained):
-    (one, other), prompt = engines, next(PROMPTS)
+    (one, other) = engines
+    prompt = next(PROMPTS)
     one.reload_weights(trained, None)
     one.ask(prompt)
     one.reload_weights(model, None)
@@ -183,7 +187,8 @@ def test_failed_reset_keeps_sharing_if_the_weights_are_equal(engines):
 
 
 def test_store_that_is_pending_during_a_sleep_has_the_right_kv(engines):
-    (one, other), prompt = engines, next(PROMPTS)
+    (one, other) = engines
+    prompt = next(PROMPTS)
     one.ask(prompt, tokens=1, settle=False)
     one.reset("sleep")
     assert count_shared_tokens(one, other) == (ALL, ALL)
@@ -196,7 +201,8 @@ def test_request_that_runs_during_an_update_stores_nothing(cluster, model, train
 
 def check_update_during_a_request(cluster, model, trained, patches):
     """Without prefix caching, vLLM needs no reset, so only pinfold could serve the old KV."""
-    prompt, options = next(PROMPTS), {"enable_prefix_caching": False, "max_num_batched_tokens": 160}
+    prompt = next(PROMPTS)
+    options = {"enable_prefix_caching": False, "max_num_batched_tokens": 160}
     with start_engine(model, cluster.endpoint, patches=patches, **options) as llm:
         llm.add_requests([prompt], 1)
         while not llm.count_running_requests():

@@ -70,7 +70,8 @@ def test_prompt_much_larger_than_staging_buffer_loads_all_whole_chunks(cluster, 
 def test_load_that_fails_in_one_rank_is_recomputed_and_counted(cluster, model):
     from tests.engines.faults import call_workers
 
-    layout, prompts = LAYOUTS["tensor parallel"], [make_prompt(1), make_prompt(2)]
+    layout = LAYOUTS["tensor parallel"]
+    prompts = [make_prompt(1), make_prompt(2)]
     store_prompts(model, cluster.endpoint, prompts, **layout)
     with start_engine(model, cluster.endpoint, **layout | METRICS | FAULTS) as llm:
         assert llm.check(prompts[0]) == 512
@@ -131,7 +132,8 @@ def test_slow_directory_loses_no_write_that_fits_staging_buffer(cluster, model):
 
 def test_stores_to_a_frozen_cluster_are_dropped_and_counted(cluster, model):
     """The device cache is so small that each prompt needs the blocks of the previous one."""
-    extra, options = {"cpu_bytes_to_use": 2 * CHUNK_BYTES}, {"num_gpu_blocks_override": 40}
+    extra = {"cpu_bytes_to_use": 2 * CHUNK_BYTES}
+    options = {"num_gpu_blocks_override": 40}
     with start_engine(model, cluster.endpoint, extra, **options | METRICS) as llm:
         llm.ask(make_prompt(99))
         for node in cluster.nodes:

@@ -83,10 +83,8 @@ def draw_variation(seed, can_speculate=True):
         ("text", rng.choice(["full", "window", "mla"])),
     ][seed % 10]
     layouts = ["one worker"] * 3 + ["tensor parallel", "two hosts"]
-    extra, sharing = (
-        {},
-        rng.choice(["equal", "equal", "equal", "shards", "shards", "pool", "unequal"]),
-    )
+    extra = {}
+    sharing = rng.choice(["equal", "equal", "equal", "shards", "shards", "pool", "unequal"])
     if sharing == "shards" and family != "recurrent":
         extra["shards"] = 1 if family == "mla" else 2
         pair = rng.sample(["one worker", rng.choice(layouts[3:])], 2)

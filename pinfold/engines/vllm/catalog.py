@@ -94,7 +94,8 @@ class HandoffWait:
     """A bounded, non-blocking wait for chunks that another engine is storing."""
 
     def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
-        self._poll, self._reply = poll, poll()
+        self._poll = poll
+        self._reply = poll()
         self._last_poll_s = time.monotonic()
         self._deadline = self._last_poll_s + wait_s
 
@@ -107,7 +108,8 @@ class HandoffWait:
             if all(self._reply.result() or ()):
                 return True
             if now - self._last_poll_s >= HANDOFF_POLL_S:
-                self._reply, self._last_poll_s = self._poll(), now
+                self._reply = self._poll()
+                self._last_poll_s = now
         return False
 
 
@@ -149,7 +151,9 @@ class Catalog:
         """Identify the model and connect. Without `vllm_config`, only the model's path is known."""
         check_options_are_strings(tenant=options.tenant, handoff_wait=options.handoff_wait)
         self.locality = None if options.locality is None else Locality(options.locality)
-        self._tenant, self._shard_bytes, self._shards = options.tenant, shard_bytes, shards
+        self._tenant = options.tenant
+        self._shard_bytes = shard_bytes
+        self._shards = shards
         self._handoff_s = parse_duration_ms(options.handoff_wait) / 1_000
         path = (
             spec.config.model.name

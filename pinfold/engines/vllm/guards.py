@@ -48,10 +48,8 @@ def all_gather_worker_properties(bytes_per_block: int) -> list[Worker]:
 
 
 def _identify_host() -> str:
-    boot_id, shm = (
-        Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip(),
-        Path("/dev/shm").stat(),
-    )
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    shm = Path("/dev/shm").stat()
     return f"{socket.gethostname()} (boot ID {boot_id}, /dev/shm {shm.st_dev}:{shm.st_ino})"
 
 

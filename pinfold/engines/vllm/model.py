@@ -92,7 +92,8 @@ def build_engine_identity(
     config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:
     """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`."""
-    target, load = config.model_config, config.load_config
+    target = config.model_config
+    load = config.load_config
     parts = layout | {
         "model": _collect_model_identity_fields(target),
         "load": _read_fields(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
@@ -207,7 +208,8 @@ def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
     parts = _read_fields(
         speculative, "method", "attention_backend", "kv_cache_dtype", "draft_tensor_parallel_size"
     )
-    draft, target = speculative.draft_model_config, config.model_config
+    draft = speculative.draft_model_config
+    target = config.model_config
     if draft is not None and (get_model_name(draft), draft.revision) != (
         get_model_name(target),
         target.revision,

@@ -69,7 +69,8 @@ class RecomputePolicy:
 
     def __init__(self, manager: WorkerManager, *, may_decline: bool) -> None:
         scheduler = find_starting_scheduler()
-        self._scheduler, self._manager = weakref.proxy(scheduler), manager
+        self._scheduler = weakref.proxy(scheduler)
+        self._manager = manager
         self._may_decline = may_decline
         self.rates = Rates()
         self._prefills: dict[str, _Prefill] = {}
@@ -93,7 +94,8 @@ class RecomputePolicy:
 
     def start_step(self, scheduler_output: Any) -> Transfer | None:
         """Time the step's new prompts, and count its declined hits. Return a probe, if due."""
-        now_s, probe = monotonic(), None
+        now_s = monotonic()
+        probe = None
         for new in scheduler_output.scheduled_new_reqs:
             tokens = self._scheduler.requests[new.req_id].num_tokens - new.num_computed_tokens
             self._prefills[new.req_id] = _Prefill(now_s, tokens)

@@ -83,7 +83,8 @@ COUNTED_MEDIA: Final = (
 
 def check_model_reuses_prefixes(config: Any, kv_cache_config: Any) -> None:
     """Raise ValueError unless a cached prefix gives this model's usual output."""
-    model, groups = config.model_config, kv_cache_config.kv_cache_groups
+    model = config.model_config
+    groups = kv_cache_config.kv_cache_groups
     is_caching = config.cache_config.enable_prefix_caching
     # vLLM caches the prefixes of a purely recurrent model only on request.
     is_opted_in = is_caching and model.attn_type == "attention_free" and not model.pooler_config

@@ -21,7 +21,8 @@ def _refuse(what: str) -> NoReturn:
 
 def check_engine_can_be_sharded(config: Any, shards: Any, *, uses_pool: bool) -> None:
     """Raise ValueError unless the engine's KV is the same at every tensor-parallel size."""
-    model, parallel = config.model_config, config.parallel_config
+    model = config.model_config
+    parallel = config.parallel_config
     if type(shards) is not int or shards < 1:
         raise ValueError(f"pinfold: the option shards must be a positive integer, not {shards!r}")
     if uses_pool:

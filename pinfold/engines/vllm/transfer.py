@@ -45,7 +45,8 @@ class Transfer:
         start = 0
         for group, count in enumerate(blocks.group_sizes):
             # A load can begin or end in the middle of a chunk.
-            first, end = blocks.block_indices[group] % blocks_per_chunk, start + count
+            first = blocks.block_indices[group] % blocks_per_chunk
+            end = start + count
             while start < end:
                 taken = min(end - start, blocks_per_chunk - first)
                 self.pieces.append(Piece(group, first, ids[start : start + taken]))

@@ -35,7 +35,8 @@ def build_library(output, headers, torch_site, vllm):
         symbols |= set(re.findall(r'"((?:nvml|nccl|cuda)[A-Z]\w+)"', (vllm / module).read_text()))
 
     # The stubs are weak, so that the functions of runtime.c replace them.
-    stubs, version_script = output / "stubs.c", output / "versions"
+    stubs = output / "stubs.c"
+    version_script = output / "versions"
     stubs.write_text(
         "static long succeed(void) { return 0; }\n"
         + "".join(f'long {name}() __attribute__((weak, alias("succeed")));\n' for name in symbols)

@@ -59,7 +59,8 @@ def serve_prompt_twice(model, can_pin=True, **options):
     core = llm.llm_engine.engine_core.engine_core
     sampling = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, detokenize=False)
 
-    counter, operations = ctypes.c_long.in_dll(RUNTIME, "operations"), []
+    counter = ctypes.c_long.in_dll(RUNTIME, "operations")
+    operations = []
 
     def count_cached_tokens():
         counter.value = 0
@@ -88,7 +89,8 @@ def serve_prompt_twice(model, can_pin=True, **options):
 
 def use_pool_on_second_device():
     """Fill, send, view and read blocks of an embedded node whose pool is on cuda:1."""
-    kv, pool = torch.rand(2, 32, 32), torch.empty(8, 32, 32, device="cuda:1")
+    kv = torch.rand(2, 32, 32)
+    pool = torch.empty(8, 32, 32, device="cuda:1")
     layout = pinfold.Layout(kv.dtype, kv.shape[1:])
     filled, sent = (pinfold.Key("t", "m", "1", layout, name, 1) for name in "ab")
     operations = ctypes.c_long.in_dll(RUNTIME, "operations")
