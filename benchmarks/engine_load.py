@@ -259,7 +259,8 @@ class MooncakeClient:
         assert not self.client.register_buffer(buffer_address(memory), len(memory))
 
     def find_prefix(self, names: list[str]) -> int:
-        self.names, self.exists = names, self.client.batch_is_exist(names)
+        self.names = names
+        self.exists = self.client.batch_is_exist(names)
         return [*self.exists, 0].index(0)
 
     def load(self, buffers: Buffers) -> int:

@@ -212,8 +212,9 @@ class PinfoldL2Adapter(L2AdapterInterface):
         found = self._chunks.find(keys, size_bytes, request, chain=is_chain)
         # The ranks' chunks alternate in a lookup, but each rank stores its own runs.
         variants = {key.model_revision for key in keys}
-        for variant in variants if is_chain and len(variants) > 1 else ():
-            self._chunks.link([key for key in keys if key.model_revision == variant])
+        if is_chain and len(variants) > 1:
+            for variant in variants:
+                self._chunks.link([key for key in keys if key.model_revision == variant])
         if any(found):
             with self._lock:
                 self._remaining_locks[request] = sum(found)

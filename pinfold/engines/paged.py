@@ -195,7 +195,8 @@ class GpuCopier(BlockCopier):
         copy_ranges: Callable[[Any, Any, Any, bool], None],
     ) -> None:
         super().__init__(groups, blocks_per_chunk)
-        self._copy_ranges, self._stream = copy_ranges, _cuda.Stream(self.device)
+        self._copy_ranges = copy_ranges
+        self._stream = _cuda.Stream(self.device)
         self._layers = [
             np.array([(layer.data_ptr(), layer.stride(0), *layer.shape) for layer in group])
             for group in groups

@@ -85,7 +85,8 @@ def await_nodes(cache):
 
 class HostStore:
     def __init__(self, file):
-        self.file, self.rows = file, json.loads(file.read_text())
+        self.file = file
+        self.rows = json.loads(file.read_text())
 
     def items(self):
         return [(bytes.fromhex(key), bytes.fromhex(value)) for key, value in self.rows.items()]
@@ -100,7 +101,8 @@ async def embed(file):
     """Store and pin the groups on a new pool, and print the number of sessions."""
     from pinfold.embed import ClientEndpoint, DirectoryEndpoint, NodeEndpoint, serve
 
-    cache, node = ClientEndpoint(), NodeEndpoint("n1", bytearray(64 << 20))
+    cache = ClientEndpoint()
+    node = NodeEndpoint("n1", bytearray(64 << 20))
     peers = {peer.address: peer for peer in (cache, node, DirectoryEndpoint(HostStore(file)))}
 
     def send(address, data):

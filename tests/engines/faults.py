@@ -24,7 +24,8 @@ class WorkerFaults:
             SKIPPED_S.append(seconds * (self.rank == rank))
             return LOAD(*args)
 
-        Chunks.load, loads.monotonic = load, lambda: sum(SKIPPED_S)
+        Chunks.load = load
+        loads.monotonic = lambda: sum(SKIPPED_S)
 
     def drop_stores_after(self, count):
         """Take each store's blocks back after `count` chunks, as a step that needs them does."""

@@ -32,7 +32,9 @@ def gather_block_table_cpu(table, output, slots, block_counts, padded_rows):
 
 def compute_slot_mapping_cpu(table, output, slots, starts, positions, block_size, enabled, padding):
     output.fill_(padding)
-    for _, slot, tokens in list_requests(slots, starts) if enabled else ():
+    if not enabled:
+        return
+    for _, slot, tokens in list_requests(slots, starts):
         block = positions[tokens] // block_size
         offset = positions[tokens] % block_size
         output[tokens] = table[slot, block].long() * block_size + offset

@@ -261,7 +261,8 @@ class LoraAdapterRegistry:
                 return hash_json_value([weights, self._settings, lora.is_3d_lora_weight])
             reason = "its ID or name was used for other weights before"
         except Unidentified as error:
-            first_path, reason = self._paths.setdefault(lora.lora_int_id, path), str(error)
+            first_path = self._paths.setdefault(lora.lora_int_id, path)
+            reason = str(error)
         self._uncertain |= {first_path, path}
         log.warning(
             "pinfold: not caching requests with the LoRA adapter %s: %s", lora.lora_name, reason
