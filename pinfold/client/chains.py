@@ -23,17 +23,17 @@ Routes = list[Route | None]
 
 
 def make_lookup_requests(
-    chain: Sequence[Group], request: str, new_request: bool
+    chain: Sequence[Group], request: str, new_request: bool, *, needs_window: bool = False
 ) -> list[Request[Routes]]:
     ids = tuple(map(calls.to_group_id, chain))
     return [
-        _make_lookup_request(ids[first : first + LOOKUP_MAX], request, new_request)
+        _make_lookup_request(ids[first : first + LOOKUP_MAX], request, new_request, needs_window)
         for first in range(0, len(ids), LOOKUP_MAX)
     ]
 
 
 def _make_lookup_request(
-    ids: tuple[GroupId, ...], request: str, new_request: bool
+    ids: tuple[GroupId, ...], request: str, new_request: bool, needs_window: bool
 ) -> Request[Routes]:
     def arrange_routes_in_chain_order(answer: Any) -> Routes:
         return list(map({route.group: route for route in answer.routes}.get, ids))
@@ -43,10 +43,15 @@ def _make_lookup_request(
             Do(commands.PinPrefix(ids, request, prefix=False, chain=new_request)),
             arrange_routes_in_chain_order,
         )
-    return Request(
-        Ask(commands.Locate(calls.CLIENT_PLACEHOLDER, "", ids, prefix=False, chain=new_request)),
-        arrange_routes_in_chain_order,
+    query = commands.Locate(
+        calls.CLIENT_PLACEHOLDER,
+        "",
+        ids,
+        prefix=False,
+        chain=new_request,
+        needs_window=needs_window,
     )
+    return Request(Ask(query), arrange_routes_in_chain_order)
 
 
 def make_prefetch_requests(groups: Sequence[Group], near: str) -> list[Request[int]]:

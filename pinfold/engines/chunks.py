@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from pinfold.client import calls, chains, connect
 from pinfold.client.calls import to_group_id
-from pinfold.core.answers import Located, Pinned, Refused, Route
-from pinfold.core.commands import Evict, Locate, Pin
+from pinfold.core.answers import Pinned, Refused, Route
+from pinfold.core.commands import Evict, Pin
 from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
@@ -68,14 +68,6 @@ class Found(NamedTuple):
     """The route of each chunk, or None for a miss."""
     is_confirmed: bool
     """False if the lookup failed. The routes are then those of earlier lookups."""
-
-
-class Window(NamedTuple):
-    """The sliding windows or recurrent states that a prefix needs besides its chain."""
-
-    groups: Sequence[GroupId]
-    chunk: GroupId | None
-    """The last chunk of that chain, or None in a model without full attention."""
 
 
 class Chunks:
@@ -208,11 +200,17 @@ class Chunks:
         return [describe_source(route) if route else "" for route in routes]
 
     def locate(
-        self, parts: Sequence[Sequence[GroupId]], request: str = "", *, chain: bool
+        self,
+        parts: Sequence[Sequence[GroupId]],
+        request: str = "",
+        *,
+        chain: bool,
+        needs_window: bool = False,
     ) -> Found:
         """Look up several lists of chunks together, and mark those that are found as used.
 
         With `chain`, each list is a chain of a new request. With `request`, pin the chunks.
+        Without it, `needs_window` ranks a hybrid model's chain like its windows, by recency.
         """
         groups = [group for part in parts for group in part]
         if chain:
@@ -222,7 +220,7 @@ class Chunks:
             return Found(known, is_confirmed=False)
         may_have_pins = True
         try:
-            routes = self._send_lookups(parts, request, chain=chain)
+            routes = self._send_lookups(parts, request, chain=chain, needs_window=needs_window)
             may_have_pins = any(routes)
         except CallFailed as failed:
             self.count_outcomes([failed.refusal.reason])
@@ -236,27 +234,28 @@ class Chunks:
         return Found(routes, is_confirmed=True)
 
     def _send_lookups(
-        self, parts: Sequence[Sequence[GroupId]], request: str, *, chain: bool
+        self, parts: Sequence[Sequence[GroupId]], request: str, *, chain: bool, needs_window: bool
     ) -> list[Route | None]:
-        routes: list[Route | None] = []
         key_count = sum(map(len, parts))
-        if len(parts) == 1 or key_count > LOCATE_AT_ONCE:
-            # Long lists take turns, or the client would resend those that wait at the directory.
-            for part in parts:
-                timeout_ms = _compute_timeout_ms(len(part))
-                routes += self._cache.locate_chain(
-                    part, request=request, new_request=chain, timeout_ms=timeout_ms
-                )
-                self.answered_keys += len(part)
+        timeout_ms = _compute_timeout_ms(min(key_count, LOCATE_AT_ONCE))
+        routes: list[Route | None] = []
+        if len(parts) == 1 and key_count <= LOCATE_AT_ONCE and not needs_window:
+            routes = self._cache.locate_chain(
+                parts[0], request=request, new_request=chain, timeout_ms=timeout_ms
+            )
+            self.answered_keys += key_count
             return routes
         lookups = []
         for part in parts:
-            lookups += chains.make_lookup_requests(part, request, chain)
-        for result in self._cache._run_requests(lookups, _compute_timeout_ms(key_count)):
-            if isinstance(result, CallFailed):
-                raise result
-            routes += result
-        self.answered_keys += key_count
+            lookups += chains.make_lookup_requests(part, request, chain, needs_window=needs_window)
+        # Long lists take turns, or the client would resend those that wait at the directory.
+        batches = [lookups] if key_count <= LOCATE_AT_ONCE else [[each] for each in lookups]
+        for batch in batches:
+            for result in self._cache._run_requests(batch, timeout_ms):
+                if isinstance(result, CallFailed):
+                    raise result
+                routes += result
+                self.answered_keys += len(result)
         return routes
 
     def _fall_back_to_known_routes(self, groups: Sequence[GroupId], failed: CallFailed) -> Found:
@@ -291,20 +290,6 @@ class Chunks:
             self.answered_keys += len(batch)
         if requests:
             self._record_pins(request)
-
-    def renew_windows(self, windows: Iterable[Window]) -> None:
-        """Mark windows as used, and rank each with its chain. They need not be stored yet."""
-        requests = []
-        key_count = 0
-        for groups, chunk in windows:
-            key_count += len(groups)
-            for first in range(0, len(groups), LOCATE_AT_ONCE):
-                part = tuple(groups[first : first + LOCATE_AT_ONCE])
-                query = Locate(calls.CLIENT_PLACEHOLDER, "", part, prefix=False, ranked_with=chunk)
-                requests.append(calls.make_query_request(query, Located))
-        if not self._known.is_directory_down:
-            results = self._cache._run_requests(requests, _compute_timeout_ms(key_count))
-            self._health.note(results)
 
     def add_routes(self, routes: Sequence[Route]) -> None:
         """Let loads use the routes that another connection has looked up. Does no I/O."""

@@ -24,7 +24,7 @@ from attrs import define, field, frozen
 
 from pinfold.core.answers import Route
 from pinfold.core.ids import GroupId, Key, Layout, group_id
-from pinfold.engines.chunks import KEY_MS, Chunks, Window, describe_source
+from pinfold.engines.chunks import KEY_MS, Chunks, describe_source
 
 LOOKUP_WAIT_S: Final = 1.5
 """How long a request waits for its lookup. Each key that is resolved meanwhile adds `KEY_MS`."""
@@ -278,37 +278,25 @@ class Lookup:
     def _keep_hit(self, chain_end: int) -> None:
         """Pin what the request will load, and renew the windows that it loads or stores."""
         used = self._take_chunks_to_keep(self._list_window(self.hit_tokens))
-        windows = []
-        if used:
-            windows.append(self._make_window(used, self.hit_tokens))
         # An engine stores a window at the prompt's end, and may store one where the cached chain
         # ends. It skips the chunks that are left of them, which would then be evicted first.
-        for end in (chain_end, self._tokens_max):
-            window = self._list_window(end)
-            if self._take_chunks_to_keep(window):
-                windows.append(self._make_window(window, end))
-        if windows:
-            self._chunks.renew_windows(windows)
+        new_windows = self._list_window(chain_end) + self._list_window(self._tokens_max)
+        if routes := self._list_routes(self._take_chunks_to_keep(new_windows) + used):
+            self._chunks.locate([[route.group for route in routes]], chain=False)
         if self.hit_tokens > self.local_tokens:
             # If not all chunks fit, the windows come first: a chain is useless without them.
             for chain in self._chains:
                 needed = chain.select_needed(self.local_tokens, self.hit_tokens)
                 used += self._take_chunks_to_keep(needed)
-            routes = [route for chunk in used for route in self.answers[chunk].routes if route]
-            self._chunks.pin(routes, self._owner)
+            self._chunks.pin(self._list_routes(used), self._owner)
 
-    def _make_window(self, chunks: Sequence[bytes], end: int) -> Window:
-        shards = range(self._shared.shards)
-        groups = [group for shard in shards for group in self._make_ids(chunks, shard)]
-        if not self._chains:
-            return Window(groups, None)
-        prefix = self._chains[0].select_needed(0, end - end % self._step_tokens)
-        return Window(groups, group_id(self.template.make_key(prefix[-1])))
+    def _list_routes(self, chunks: Iterable[bytes]) -> list[Route]:
+        return [route for chunk in chunks for route in self.answers[chunk].routes if route]
 
     def _take_chunks_to_keep(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Return these chunks, except those that a concurrent request keeps."""
         with self._shared.lock:
-            taken = [chunk for chunk in chunks if not self.answers[chunk].is_kept]
+            taken = [chunk for chunk in dict.fromkeys(chunks) if not self.answers[chunk].is_kept]
             for chunk in taken:
                 self.answers[chunk].is_kept = True
         return taken
@@ -358,7 +346,7 @@ class Lookup:
     def _ask_directory(self, query: _Query, chunks: Sequence[bytes], *, is_chain: bool) -> None:
         shards = [self._make_ids(chunks, shard) for shard in range(self._shared.shards)]
         if is_chain:
-            found = self._chunks.locate(shards, chain=True)
+            found = self._chunks.locate(shards, chain=True, needs_window=bool(self._windowed))
         else:
             found = self._chunks.probe([group for shard in shards for group in shard])
         query.is_confirmed = found.is_confirmed

@@ -18,8 +18,9 @@ from types import SimpleNamespace
 from typing import Any, Final
 from uuid import uuid4
 
+from pinfold.client.chains import count_cached_prefix
 from pinfold.core.ids import GroupId, Key, Layout, group_id
-from pinfold.engines.chunks import Chunks, Window, count_chunk_blocks, view_memory_at_address
+from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
 from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
 from pinfold.engines.sglang_pools import POOLS as POOLS  # a released import path
@@ -225,13 +226,16 @@ class PinfoldStorage(HiCacheStorage):
         """Return the number of leading pages that are cached."""
         return self._find_chain(keys, extra_info)
 
-    def _find_chain(self, keys: list[str], extra_info: Any, pool: str = "kv") -> int:
+    def _find_chain(
+        self, keys: list[str], extra_info: Any, pool: str = "kv", *, needs_window: bool = False
+    ) -> int:
         """Mark a pool's pages and their prefix as used, and count the leading cached pages."""
         prefix = _get_prefix_keys(extra_info)
-        chain = [self._make_key(key, pool) for key in prefix + keys]
-        found = self._chunks.use(chain)[len(prefix) :]
-        self._chunks.count_outcomes("hit" if is_cached else "miss" for is_cached in found)
-        return [*found, False].index(False)
+        chain = self._make_ids(prefix + keys, pool)
+        found = self._chunks.locate([chain], chain=True, needs_window=needs_window)
+        routes = found.routes[len(prefix) :]
+        self._chunks.count_outcomes("hit" if route else "miss" for route in routes)
+        return count_cached_prefix(routes)
 
     def _link_chain(self, keys: list[str], extra_info: Any, pool: str = "kv") -> None:
         pages = _get_prefix_keys(extra_info)[-1:] + keys
@@ -247,7 +251,9 @@ class PinfoldStorage(HiCacheStorage):
 
         A sliding window or a recurrent state needs only the last pages of a prefix.
         """
-        pages = self.batch_exists(keys, extra_info)
+        policies = {transfer.hit_policy for transfer in pool_transfers or ()}
+        needs_window = PoolHitPolicy.TRAILING_PAGES in policies
+        pages = self._find_chain(keys, extra_info, needs_window=needs_window)
         hits = {"kv": pages}
         lengths = list(range(1, pages + 1))
         windowed = []
@@ -256,7 +262,8 @@ class PinfoldStorage(HiCacheStorage):
             if not self._is_supported(transfer):
                 usable = {0}
             elif transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
-                usable = range(min(pages, self._find_chain(keys, extra_info, transfer.name)) + 1)
+                found = self._find_chain(keys, extra_info, transfer.name, needs_window=needs_window)
+                usable = range(min(pages, found) + 1)
             else:
                 usable = self._find_window_ends(transfer, keys[:pages])
                 windowed.append(transfer)
@@ -282,7 +289,7 @@ class PinfoldStorage(HiCacheStorage):
         return {length for length, run in enumerate(runs) if run >= min(length, needed)}
 
     def _renew_windows(self, transfers: list[Any], prefix: list[str]) -> None:
-        """Mark the windows at the end of a prefix as used, and rank them with its chain.
+        """Mark the windows from which a request continues as used, even if SGLang has them itself.
 
         They are not a chain: the next turn needs other windows, so it would seem never to return.
         """
@@ -290,8 +297,7 @@ class PinfoldStorage(HiCacheStorage):
         for transfer in transfers:
             groups += self._make_ids(prefix[-_count_window_pages(transfer) :], transfer.name)
         if groups:
-            [last_page] = self._make_ids(prefix[-1:], "kv")
-            self._chunks.renew_windows([Window(groups, last_page)])
+            self._chunks.locate([groups], chain=False)
 
     def _is_supported(self, transfer: Any) -> bool:
         """Return whether a transfer's pool and hit policy are supported, and log once if not.
@@ -312,11 +318,9 @@ class PinfoldStorage(HiCacheStorage):
         return False
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
-        for transfer in filter(self._is_supported, transfers):
-            if transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
+        for transfer in transfers:
+            if transfer.hit_policy == PoolHitPolicy.ALL_PAGES and self._is_supported(transfer):
                 self._link_chain(transfer.keys or [], extra_info, transfer.name)
-            else:
-                self._renew_windows([transfer], transfer.keys or [])
         return {transfer.name: self._transfer_pages(transfer, store=True) for transfer in transfers}
 
     def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:

@@ -179,8 +179,7 @@ def test_only_the_window_of_the_hit_is_pinned_and_renewed(
     assert {line.group for line in list_groups() if not line.pins} == old_window
     assert engine.finish(name) == [20]
     assert [len(lookup.groups) for lookup in lookups if lookup.chain] == [30]
-    chain = lookups[0].groups
-    assert [each.ranked_with for each in lookups if each.ranked_with] == [chain[19], chain[29]]
+    assert lookups[0].needs_window
     assert not any(old_window.intersection(lookup.groups) for lookup in lookups if lookup.touch)
     wait_until(lambda: not any(line.pins for line in list_groups()), "all pins are released")
 

@@ -119,7 +119,7 @@ class Draw:
         """Return an instance of `kind`. Half of its optional fields keep their defaults."""
         if kind is commands.Locate:
             # This draws no random number, so that saved seeds keep their actions.
-            given.setdefault("ranked_with", None if self.number % 3 else SPECS[0].group)
+            given.setdefault("needs_window", self.number % 3 == 0)
         for field in fields(kind):
             if (
                 field.name in RUN_FIELDS + LINK_FIELDS

@@ -1,11 +1,14 @@
 """The exact access statistics after a use, a put, a chain lookup and a restart."""
 
 from collections import OrderedDict
+from itertools import product
 
 import pytest
 from attrs import evolve
 
 from pinfold.core import effects
+from pinfold.core.commands import Locate
+from pinfold.core.directory.handlers.pinning import update_access_stats_and_prefetch
 from pinfold.core.directory.policy import usage
 from pinfold.core.directory.state import AccessStats, GroupRecord, MissedChunk, StoreSpec
 from tests.support.bare_directory import NO_ALARM, NOW, add_group, add_node, make_context
@@ -117,29 +120,14 @@ def test_lookup_does_not_touch_the_groups_of_another_tenant():
     assert list(ctx.state.announced) == [C]
 
 
-@pytest.mark.parametrize("is_chunk_stored", [True, False])
-def test_window_gets_the_bonus_of_its_chunk(is_chunk_stored):
-    ctx = make_used_context()
-    ctx.state.announced[D] = MissedChunk(9, NOW, 5, 24, 4, 1)
-    add_group(ctx, "B")
-    usage.record_use_with_chunk(ctx, [B, C], A if is_chunk_stored else D)
-    usage.record_new_group(ctx, add_group(ctx, "C"))
-    assert [ctx.state.access[group].value for group in (B, C)] == [24, 24]
-
-
-def test_window_keeps_the_higher_value_of_another_chunk():
-    ctx = make_used_context()
-    ctx.state.access[add_group(ctx, "B")] = AccessStats(8, 100, 1, 90, 80, 0)
-    usage.record_use_with_chunk(ctx, [B], A)
-    assert ctx.state.access[B].value == 90
-
-
-def test_window_neither_touches_nor_follows_another_tenant():
-    ctx = make_used_context()
-    ctx.tenant = "u"
-    add_group(ctx, "B", tenant="u")
-    usage.record_use_with_chunk(ctx, [A, B], A)
-    assert ctx.state.access == {A: (7, 100, 3, 9, 4, 2), B: (12, NOW, 1, 20, 0, 0)}
+@pytest.mark.parametrize(("needs_window", "value"), [(False, 70), (True, 20)])
+def test_chain_that_needs_a_window_gets_no_bonus(needs_window, value):
+    ctx = make_used_context(eviction="adaptive")
+    ctx.state.reuse.bonus = dict.fromkeys(product((False, True), range(7), range(4)), 50)
+    lookup = Locate("client", "token", (A, B), chain=True, needs_window=needs_window)
+    update_access_stats_and_prefetch(ctx, lookup, lookup.groups, [])
+    assert ctx.state.access[A].value == ctx.state.announced[B].value == value
+    assert ctx.state.counters["prefix_chunks"] == 2
 
 
 def test_directory_remembers_the_last_65536_missed_chunks():
