@@ -15,7 +15,7 @@ import os
 import random
 import sys
 from collections.abc import Callable
-from itertools import count, islice
+from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 from unittest.mock import patch
@@ -37,7 +37,9 @@ USERS: Final = 6
 TURNS: Final = 16
 FIRST_CHUNKS: Final = 8
 TURN_CHUNKS: Final = 3
-REQUESTS: Final = 400
+CONVERSATION_REQUESTS: Final = 400
+WARM_UP_REQUESTS: Final = 100
+"""These fill the cache, and are not counted."""
 LAYOUTS: Final = {
     "full": Model(),
     "window1": Model(window_groups=1),
@@ -53,7 +55,7 @@ def make_conversations() -> Prompts:
     names = count(1)
     turns = {next(names): rng.randrange(TURNS) for _ in range(USERS)}
     prompts = []
-    for _ in range(REQUESTS):
+    for _ in range(CONVERSATION_REQUESTS):
         user = rng.choice(list(turns))
         prompts.append([user] * (FIRST_CHUNKS + TURN_CHUNKS * turns[user]))
         turns[user] += 1
@@ -66,7 +68,7 @@ def make_conversations() -> Prompts:
 def read_agent_trace() -> Prompts:
     folder = Path(os.environ.get("PINFOLD_TRACES", "../shared/data"))
     with (folder / "agent_trace.jsonl").open(encoding="utf-8") as lines:
-        return [json.loads(line)["hash_ids"] for line in islice(lines, REQUESTS)]
+        return [json.loads(line)["hash_ids"] for line in lines]
 
 
 class Workload(NamedTuple):
@@ -85,10 +87,8 @@ WORKLOADS: Final = {
 
 
 def measure_cached_share(engine: ModellessEngine, prompts: Prompts) -> float:
-    """Leave out the first quarter of the requests, which fills the cache."""
     cached = [hit for prompt in prompts for hit in engine.serve_cold(prompt)]
-    first = len(prompts) // 4
-    return sum(cached[first:]) / sum(map(len, prompts[first:]))
+    return sum(cached[WARM_UP_REQUESTS:]) / sum(map(len, prompts[WARM_UP_REQUESTS:]))
 
 
 def compare(workload: str, layout: str, capacity: int) -> bool:
