@@ -174,6 +174,7 @@ class Scenario:
 
     def _reset(self, llm, prompts, kind, weights):
         """Reset the engine, perhaps with other weights, and ask for a prompt that may be cached."""
+        llm.finish_aborted_loads()
         if weights is None:
             assert llm.reset(kind)
         else:

@@ -167,6 +167,12 @@ class Engine:
     def abort(self, request):
         self.llm.llm_engine.abort_request([request])
 
+    def finish_aborted_loads(self):
+        """vLLM keeps an aborted request's blocks until its load ends, and refuses a reset."""
+        while self.core.scheduler.requests:
+            self.llm.llm_engine.step()
+            time.sleep(0.002)
+
     def count_preemptions(self):
         """Count those of the requests passed to `submit`."""
         return sum(request.num_preemptions for request in set(self._requests))
