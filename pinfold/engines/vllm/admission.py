@@ -24,6 +24,7 @@ class Admission:
         self._chunk_tokens = min(group.tokens_per_chunk for group in groups)
         self._chunks_max = max(1, (self._rows - self._window_rows) // self._full_groups)
         self._reserved: dict[str, int] = {}
+        self._to_release: set[str] = set()
         self._is_blocked = False
         self.tokens_max = self._chunks_max * self._chunk_tokens
         """The most tokens that one request can load."""
@@ -48,7 +49,12 @@ class Admission:
         return not self._is_blocked
 
     def end_step(self, scheduler_output: Any) -> None:
-        """Release the rows of the requests that are running or finished."""
+        """Release the rows of the requests that were running or finished in the previous step.
+
+        A request's first step offers its rows for storing, and vLLM frees them only a step later.
+        """
         self._is_blocked = False
-        for request in (*scheduler_output.num_scheduled_tokens, *scheduler_output.finished_req_ids):
+        for request in self._to_release:
             self._reserved.pop(request, None)
+        done = {*scheduler_output.num_scheduled_tokens, *scheduler_output.finished_req_ids}
+        self._to_release = done & self._reserved.keys()
