@@ -35,7 +35,8 @@ SCALE: Final = 256
 SCALED_GIB: Final = 2**30 // SCALE
 ROUNDS: Final = 5
 PAIRS: Final = 3
-CACHED_CONVERSATIONS: Final = 3
+CACHED_CONVERSATIONS: Final = 8
+"""The size of the cache. A much smaller one can evict a conversation between its turns."""
 STEP_TOKENS: Final = 2_048
 TOKENS_PER_GPU_S: Final = 2_800
 CPU_BUDGET_US: Final = 600_000
