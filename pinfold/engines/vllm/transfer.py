@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any, Final
@@ -15,6 +14,8 @@ from pinfold.engines.paged import Piece
 
 LateAnswers = dict[int, CachedShards | None]
 """The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""
+PackedRoutes = list[tuple[Any, ...]]
+"""Routes as tuples, which vLLM sends to its workers in much less time than objects."""
 _list_route_fields: Final = attrgetter(*fields_dict(Route))
 
 
@@ -32,7 +33,7 @@ class Transfer:
     """The device blocks of each chunk."""
     sources: dict[bytes, str] = field(factory=dict)
     """For a load, where the lookup found each chunk."""
-    routes: list[bytes] = field(factory=list)
+    routes: list[PackedRoutes] = field(factory=list)
     """For a load, the packed routes of each shard. A worker unpacks only its own."""
     cached: CachedShards = field(factory=dict)
     """For a store, the shards to skip."""
@@ -54,11 +55,9 @@ class Transfer:
                 first = 0
 
 
-def pack_routes(routes: Iterable[Route | None]) -> bytes:
-    """Serialize routes as tuples, which takes much less of the engine's step than objects do."""
-    return pickle.dumps([_list_route_fields(route) for route in routes if route])
+def pack_routes(routes: Iterable[Route | None]) -> PackedRoutes:
+    return [_list_route_fields(route) for route in routes if route]
 
 
-def unpack_routes(packed: bytes) -> list[Route]:
-    """Read the result of `pack_routes`. It comes in a step's metadata, which vLLM pickles too."""
-    return [Route(*values) for values in pickle.loads(packed)]  # noqa: S301
+def unpack_routes(packed: PackedRoutes) -> list[Route]:
+    return [Route(*values) for values in packed]
