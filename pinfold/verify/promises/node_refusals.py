@@ -110,7 +110,9 @@ def _iter_causes_for_copy(step: NodeStep, copy: Copy) -> Causes:
         yield "NotVerified", not is_verified(copy)
     elif not is_verified(copy):
         yield from _iter_causes_during_write(step, copy)
-    elif type(request) is requests.EndWrite or getattr(request, "manifest", None):
+    elif type(request) is requests.EndWrite or (
+        type(request) is requests.Write and request.manifest
+    ):
         yield "ManifestMismatch", request.manifest != copy.manifest
     else:
         yield "BadRequest", not _may_repeat_write(request, copy)
