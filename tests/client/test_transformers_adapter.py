@@ -5,6 +5,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from attrs import evolve
 
 from tests.support.processes import wait_until
 
@@ -136,7 +137,13 @@ def test_cluster_shares_prefixes_and_its_outage_is_a_miss(caplog):
 
 def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
     cached = make_prefix_cache(make_tiny_model(), cache)
-    monkeypatch.setattr(cache, "locate_chain", list)
+    lost = cache.put_cache(pinfold.Key("t", "m", "r", pinfold.Layout(), "lost", 1), [b"kv"]).group
+    [stale] = cache.locate_chain([lost])
+    cache.evict_cache(lost)
+    cache.await_gone(lost)
+    monkeypatch.setattr(
+        cache, "locate_chain", lambda ids: [evolve(stale, group=each) for each in ids]
+    )
     assert [
         count_hit_tokens(cached, PROMPT[:, :70]),
         count_hit_tokens(cached),
