@@ -62,7 +62,10 @@ def check_hold_is_shown_as_granted(hold: Hold, line: HoldLine) -> None:
 
 
 def check_hold_is_lost_with_its_data(key: HoldId, hold: Hold, view: View) -> None:
-    """HOLD-4: a pin is lost only with its copy, and a ref only with its group."""
+    """HOLD-4: a pin is lost only with its copy, and a ref only with its group.
+
+    This applies to a hold that has ended without a release, while its session lasts.
+    """
     has_data = view.is_live(hold.group) if hold.is_ref else view.is_in_use(hold.copy)
     require(not has_data, "HOLD-4", f"{key} has ended, but its data is there")
 
