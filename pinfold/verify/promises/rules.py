@@ -18,7 +18,7 @@ class Checked(Protocol):
     @property
     def kinds(self) -> tuple[type, ...]:
         """The types of the messages that select the rules for this step."""
-        raise NotImplementedError
+        ...
 
 
 StepT = TypeVar("StepT", bound=Checked)
