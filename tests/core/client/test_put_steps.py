@@ -181,7 +181,9 @@ def test_streamed_put_only_ends_the_write() -> None:
     ctx = make_context()
     record = add_call(ctx, BEGUN)
     put.start_put(ctx, record)
-    assert list_sends(ctx) == [(NODE, requests.EndWrite(CLIENT, "boot.2", COPY, ROUTE.manifest))]
+    (_, poll), end = list_sends(ctx)
+    assert (poll.want, poll.copy) == ("readable", COPY)  # no notification was promised
+    assert end == (NODE, requests.EndWrite(CLIENT, "boot.2", COPY, ROUTE.manifest))
     assert (record.unsure, record.promise, record.hold) == (True, "boot.1", None)
 
 
