@@ -10,11 +10,14 @@ If a response's `group` is a chunk inside a run, its `run` is the group on which
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from attrs import define
 
 from pinfold.core.commands import Spec
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import (
+    MANIFEST_BYTES,
     NO_RUN,
     Cause,
     CopyId,
@@ -51,6 +54,9 @@ class Route:
     """The location of a readable copy.
 
     If the route is stale, `node` responds `StaleCopy`. An empty `address` means a shared store.
+
+    In the response to a lookup with `by_run`, a route covers consecutive chunks of a run. `group`
+    is the first, and `manifest` joins the manifests of all. Callers get one route per chunk.
     """
 
     group: GroupId
@@ -73,11 +79,20 @@ class Route:
     """The index of the group's first block in the copy."""
 
     @property
+    def chunks(self) -> int:
+        """The number of requested groups that the route covers."""
+        return len(self.manifest) // MANIFEST_BYTES or 1
+
+    @property
     def cell(self) -> str:
         """The cell that stores the copy, or "" if the client is not connected to a fleet of
         cells.
         """
         return self.copy.cell
+
+
+def count_chunks(routes: Iterable[Route]) -> int:
+    return sum([route.chunks for route in routes])
 
 
 @define
@@ -156,7 +171,8 @@ class PrefixPinned:
     @property
     def holds(self) -> tuple[HoldId, ...]:
         session, sequence, first = self.hold
-        return tuple([HoldId(session, sequence, first + part) for part in range(len(self.routes))])
+        parts = range(count_chunks(self.routes))
+        return tuple([HoldId(session, sequence, first + part) for part in parts])
 
 
 @define

@@ -403,6 +403,9 @@ def shard_of(group: GroupId, shards: int) -> int:
     return int.from_bytes(group[:2], "big") * shards >> 16
 
 
+MANIFEST_BYTES: Final = 16
+
+
 def manifest_hash(
     checksum: str | Layout, sizes: tuple[int, ...], checksums: tuple[int, ...]
 ) -> bytes:
@@ -412,7 +415,9 @@ def manifest_hash(
     `Layout` is deprecated.
     """
     text = ascii((checksum if isinstance(checksum, str) else checksum.checksum, sizes, checksums))
-    return blake2b(text.encode("ascii"), digest_size=16, person=b"pinfold-manif-2").digest()
+    return blake2b(
+        text.encode("ascii"), digest_size=MANIFEST_BYTES, person=b"pinfold-manif-2"
+    ).digest()
 
 
 REVISION_BITS: Final = 51

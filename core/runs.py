@@ -9,18 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Final
+from itertools import islice
+from typing import Final, TypeVar
 
-from pinfold.core.answers import Route
-from pinfold.core.commands import Spec
+from pinfold.core.answers import BatchAnswer, Located, PrefixPinned, Route
+from pinfold.core.commands import Batch, Locate, PinPrefix, Spec
 from pinfold.core.evolve import evolve
+from pinfold.core.ids import MANIFEST_BYTES as MANIFEST_BYTES
 from pinfold.core.ids import GroupId
 
+AnswerT = TypeVar("AnswerT")
 RECOMMENDED_RUN: Final = 32
 """The run length that the engine adapters use (docs/performance.md)."""
 RUNS_IN_MEMORY: Final = 16
 """A run takes at most 1/N of a node's memory."""
-MANIFEST_BYTES: Final = 16
 TOO_LONG: Final = "run_length"
 """The check of a `SplitRun` refusal whose `holder` is the greatest length that would fit."""
 OVERLAPS: Final = "run_overlap"
@@ -55,16 +57,65 @@ def get_chunk_manifest(run: Spec, position: int) -> bytes:
     return run.manifests[position * MANIFEST_BYTES : (position + 1) * MANIFEST_BYTES]
 
 
-def narrow_route(route: Route, run: Spec, chunk: GroupId) -> Route:
-    """Return the route to one chunk, given the route to its run."""
+def narrow_route(route: Route, run: Spec, chunk: GroupId, count: int = 1) -> Route:
+    """Return the route to `count` chunks from `chunk` on, given the route to their run."""
     position = run.members.index(chunk)
     blocks = run.key.blocks
     return evolve(
         route,
         group=chunk,
-        manifest=get_chunk_manifest(run, position),
-        blocks=blocks,
-        size_bytes=route.size_bytes // len(run.members),
+        manifest=run.manifests[position * MANIFEST_BYTES : (position + count) * MANIFEST_BYTES],
+        blocks=count * blocks,
+        size_bytes=count * route.size_bytes // len(run.members),
         run=run.group,
         first_block=position * blocks,
     )
+
+
+def split_route(route: Route, chunks: Sequence[GroupId]) -> list[Route]:
+    """Return a route to each of the chunks that `route` covers."""
+    blocks = route.blocks // route.chunks
+    size_bytes = route.size_bytes // route.chunks
+    # This runs for every chunk of every lookup and load, and `evolve` takes three times as long.
+    return [
+        Route(
+            chunk,
+            route.copy,
+            route.node,
+            route.address,
+            route.tier,
+            route.epoch,
+            route.manifest[position * MANIFEST_BYTES : (position + 1) * MANIFEST_BYTES],
+            blocks,
+            size_bytes,
+            route.moving,
+            route.replicas,
+            route.loadable,
+            route.run,
+            route.first_block + position * blocks,
+        )
+        for position, chunk in enumerate(chunks)
+    ]
+
+
+def split_routes_by_chunk(request: object, answer: AnswerT) -> AnswerT:
+    """Return the response to a request with one route per chunk, as callers see it."""
+    if isinstance(request, Locate | PinPrefix) and isinstance(answer, Located | PrefixPinned):
+        return evolve(answer, routes=_split_routes(answer.routes, request.groups))
+    if isinstance(request, Batch) and isinstance(answer, BatchAnswer):
+        if len(request.items) == len(answer.items):
+            items = map(split_routes_by_chunk, request.items, answer.items)
+            return evolve(answer, items=tuple(items))
+    return answer
+
+
+def _split_routes(routes: Sequence[Route], requested: Sequence[GroupId]) -> tuple[Route, ...]:
+    """Routes are in the order of the request, which supplies the IDs of their further chunks."""
+    split: list[Route] = []
+    remaining = iter(requested)
+    for route in routes:
+        if route.group in remaining and route.chunks > 1:
+            split += split_route(route, (route.group, *islice(remaining, route.chunks - 1)))
+        else:
+            split.append(route)
+    return tuple(split)

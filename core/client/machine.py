@@ -68,6 +68,7 @@ from pinfold.core.client.state import (
 from pinfold.core.effects import Ready
 from pinfold.core.errors import DOOR, Refusal
 from pinfold.core.events import PeerReturned, PeerUnreachable, Tick
+from pinfold.core.runs import split_routes_by_chunk
 
 
 class Client:
@@ -345,6 +346,7 @@ def on_query_answer(ctx: StepContext, event: answers.Told) -> None:
     state.revision = max(state.revision, event.revision)
     rpc.drop_pending_request(ctx, exchange)
     if isinstance(answer, answers.Located):
+        answer = split_routes_by_chunk(exchange.message, answer)
         for route in answer.routes:
             routes.cache_route(ctx, route, exchange.message.near, event.term, event.revision)
     if exchange.owner == BACKGROUND:

@@ -113,6 +113,7 @@ def count_read_and_refresh_route_if_due(ctx: StepContext, cached: CachedRoute) -
             knows_runs=True,
             cut_off=state.unreachable,
             host=config.host,
+            by_run=True,
         )
         state.refreshing = {}
         state.refresh_at = 0

@@ -144,11 +144,27 @@ def queue_lookup(ctx: StepContext, record: CallRecord, group: GroupId, near: Nod
     ctx.pending_lookups.setdefault(near, []).append((record.call, group))
 
 
-def send_lookups(ctx: StepContext) -> None:
-    """Send this step's queued route lookups, batched into `Locate` queries.
+def make_read_lookup(
+    ctx: StepContext, groups: tuple[GroupId, ...], near: NodeName
+) -> commands.Locate:
+    """Return a query that does not count as a use, because the nodes report the actual reads."""
+    return commands.Locate(
+        ctx.config.client,
+        ctx.new_token(),
+        groups,
+        prefix=False,
+        touch=False,
+        near=near,
+        knows_runs=True,
+        cut_off=ctx.state.unreachable,
+        for_read=bool(ctx.state.unreachable),
+        host=ctx.config.host,
+        by_run=True,
+    )
 
-    The queries do not mark the groups as recently used, because the nodes report the actual reads.
-    """
+
+def send_lookups(ctx: StepContext) -> None:
+    """Send this step's queued route lookups, batched into `Locate` queries."""
     size = ctx.config.locate_max
     for near, lookups in ctx.pending_lookups.items():
         waiting = [
@@ -159,18 +175,7 @@ def send_lookups(ctx: StepContext) -> None:
         for start in range(0, len(waiting), size):
             sharers = tuple(waiting[start : start + size])
             groups = tuple(dict.fromkeys([group for _, group in sharers]))
-            message = commands.Locate(
-                ctx.config.client,
-                ctx.new_token(),
-                groups,
-                prefix=False,
-                touch=False,
-                near=near,
-                knows_runs=True,
-                cut_off=ctx.state.unreachable,
-                for_read=bool(ctx.state.unreachable),
-                host=ctx.config.host,
-            )
+            message = make_read_lookup(ctx, groups, near)
             for call, _ in sharers:
                 ctx.update_call(ctx.state.calls[call], sought=message.token)
             rpc.send_request(ctx, BACKGROUND, "seek", DIRECTORY, message, sharers=sharers)

@@ -40,6 +40,7 @@ from pinfold.core.client.state import (
 from pinfold.core.errors import DOOR, Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.limits import THROTTLED
+from pinfold.core.runs import split_routes_by_chunk
 
 MAYBE_UNCONSUMED_REASONS: Final = frozenset({"TooLarge", "WrongShard", "BadRequest", "NotStored"})
 """Refusals that the directory may issue before it checks a command's sequence number.
@@ -156,6 +157,7 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
         knows_runs=True,
         cut_off=state.unreachable,
         host=ctx.config.host,
+        by_run=True,
     )
     ctx.send(DIRECTORY, message)
 
@@ -246,7 +248,9 @@ def on_command_response(ctx: StepContext, event: answers.Answered) -> None:
         or pending is None
     ):
         return
-    answer = event.answer
+    answer = split_routes_by_chunk(pending.body, event.answer)
+    if answer is not event.answer:
+        event = evolve(event, answer=answer)
     if isinstance(answer, answers.Refused):
         reason = answer.refusal.reason
         # A `Cancel` or a release of holds must be applied eventually, so resend it if the directory

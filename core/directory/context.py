@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
 from attrs import define, field
 
 from pinfold.core import orders
-from pinfold.core.answers import Route
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
 from pinfold.core.effects import Reply, Send, Write
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, NodeName
@@ -52,6 +50,8 @@ class StepContext:
     """The nodes that the caller cannot reach."""
     host: str = ""
     """The caller's host label, or "" if it gave none."""
+    by_run: bool = False
+    """Whether the caller accepts one route for consecutive chunks of a run."""
 
     def find_group_visible_to_tenant(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""
@@ -60,19 +60,6 @@ class StepContext:
             return group
         self.increment_counter(CROSS_TENANT_COUNTER)
         return None
-
-    def cached_routes(self, groups: tuple[GroupId, ...]) -> Iterator[Route | None]:
-        """Yield each group's cached route, or None if it has none or belongs to another tenant."""
-        cached = map(self.state.routes.get, groups)
-        if not self.tenant:
-            return cached
-        records = self.state.groups
-        return (
-            route
-            if route is not None and records[route.group].spec.key.tenant == self.tenant
-            else None
-            for route in cached
-        )
 
     def next_revision(self, changes: int = 1) -> int:
         """Advance the revision by one per change, and return the revision of the last change."""

@@ -21,7 +21,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from pinfold.backends.tiers.executor import get_copy_id_for_completion
-from pinfold.core.answers import Holder, Located
+from pinfold.core.answers import Holder, Located, count_chunks
 from pinfold.core.commands import Command, Locate
 from pinfold.core.directory.records.quotas import quota_of, record_limit_of
 from pinfold.core.directory.records.table import MOVING
@@ -217,7 +217,11 @@ class DirectoryStats(Stats):
         """Record the hits and misses of one step, and its changes to holds and moves."""
         if type(event) is Locate and ready.reply:
             response = ready.reply[0].message.answer
-            missing = len(event.groups) - len(response.routes) if type(response) is Located else 0
+            missing = (
+                len(event.groups) - count_chunks(response.routes)
+                if type(response) is Located
+                else 0
+            )
             missing *= event.counted
             is_new = (event.client, event.token) not in self._recent_misses
             if (missing or event.correction) and is_new:

@@ -26,10 +26,11 @@ def start_watching(state: DirectoryState, source: NodeName) -> bool:
 
 def count_lookup(ctx: StepContext, routes: Iterable[Route]) -> None:
     for watched in ctx.state.readers.values():
-        if groups := [key for route in routes if (key := route.run or route.group) in watched]:
+        if found := [route for route in routes if (route.run or route.group) in watched]:
             has_node = any(node.host == ctx.host for node in ctx.state.nodes.values())
-            for group in groups:
-                add_count(watched[group], ctx.host if has_node else "", 1)
+            host = ctx.host if has_node else ""
+            for route in found:
+                add_count(watched[route.run or route.group], host, route.chunks)
 
 
 def rank_targets(

@@ -311,7 +311,8 @@ def _split_prefix_pin_into_pin_ops(op: Op, answer: answers.PrefixPinned) -> list
 
     Each pin has its own revision, and the response carries the last of them.
     """
-    last = len(answer.routes) - 1
+    routes = [route for route in answer.routes for _ in range(route.chunks)]
+    last = len(routes) - 1
     return [
         evolve(
             _copy_route_fields_to_op(op, route),
@@ -320,7 +321,7 @@ def _split_prefix_pin_into_pin_ops(op: Op, answer: answers.PrefixPinned) -> list
             item=op.item + index,
             revision=answer.revision - last + index,
         )
-        for index, (route, hold) in enumerate(zip(answer.routes, answer.holds, strict=True))
+        for index, (route, hold) in enumerate(zip(routes, answer.holds, strict=True))
     ]
 
 

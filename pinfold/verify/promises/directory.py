@@ -15,6 +15,7 @@ from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer, SessionId
+from pinfold.core.runs import split_routes_by_chunk
 from pinfold.verify.promises.batches import split_at_commands
 from pinfold.verify.promises.membership import is_acceptable
 from pinfold.verify.promises.queries import check_view
@@ -78,6 +79,7 @@ def check_directory_step(
     if model and type(step.event) is commands.Command:
         check_admission(model, step.event, next(iter(answered), None), step.now)
     for part in split_at_commands(step, event, answered):
+        part.answer = split_routes_by_chunk(part.event, part.answer)
         if model:
             _compare_with_model(part, model, is_overdue)
         _check_part(part, protocol)

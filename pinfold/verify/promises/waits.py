@@ -18,6 +18,7 @@ from pinfold.core.ids import (
     CopyId,
     Reason,
 )
+from pinfold.core.runs import split_routes_by_chunk
 from pinfold.verify.promises.records import (
     is_live,
     is_readable,
@@ -52,7 +53,8 @@ def find_own_answer(step: Step) -> Any:
     """Return the response to the step's query, or None if it waits or is no query."""
     if not hasattr(step.event, "token"):
         return None
-    return _map_answers(step).get((step.event.client, step.event.token))
+    answer = _map_answers(step).get((step.event.client, step.event.token))
+    return split_routes_by_chunk(step.event, answer)
 
 
 @on_step(*get_args(commands.Query | commands.SessionCall))

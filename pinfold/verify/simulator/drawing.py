@@ -120,6 +120,7 @@ class Draw:
         if kind is commands.Locate:
             # This draws no random number, so that saved seeds keep their actions.
             given.setdefault("needs_window", self.number % 3 == 0)
+            given.setdefault("by_run", self.number % 2 == 0)
         for field in fields(kind):
             if (
                 field.name in RUN_FIELDS + LINK_FIELDS

@@ -46,7 +46,10 @@ def test_release_frees_everything_that_call_uses() -> None:
     assert (record.stalled, ctx.state.stalled) == (NODE, {NODE: {"c": None}})
     assert call_lifecycle.release_call_resources(ctx, record) == CallRecord("c", PUT, NOW, 11_000)
     assert list_sends(ctx) == [
-        (DIRECTORY, commands.Command(CLIENT, 7, 1, 1, commands.Cancel(), knows_runs=True)),
+        (
+            DIRECTORY,
+            commands.Command(CLIENT, 7, 1, 1, commands.Cancel(), knows_runs=True, by_run=True),
+        ),
         (NODE, requests.AbortWrite(CLIENT, "boot.1", COPY)),
     ]
     state = ctx.state

@@ -97,7 +97,14 @@ def test_due_refresh_is_sent_unless_the_breaker_is_open(due, open_until, is_sent
     state.breakers[DIRECTORY] = Breaker(open_until_ms=open_until)
     replica_choice.count_read_and_refresh_route_if_due(ctx, CachedRoute(route_to(A), "n1", 2, 3, 7))
     lookup = Locate(
-        CLIENT, "boot.1", (b"earlier", GROUP), prefix=False, touch=False, near="n1", knows_runs=True
+        CLIENT,
+        "boot.1",
+        (b"earlier", GROUP),
+        prefix=False,
+        touch=False,
+        near="n1",
+        knows_runs=True,
+        by_run=True,
     )
     assert ctx.sends == [Send(DIRECTORY, lookup)] * is_sent
     exchanges = [(exchange.owner, exchange.slot) for exchange in state.exchanges.values()]

@@ -129,7 +129,14 @@ def test_lookups_are_batched_by_preferred_node() -> None:
         (
             DIRECTORY,
             commands.Locate(
-                CLIENT, f"boot.{number}", tuple(groups), False, False, near, knows_runs=True
+                CLIENT,
+                f"boot.{number}",
+                tuple(groups),
+                False,
+                False,
+                near,
+                knows_runs=True,
+                by_run=True,
             ),
         )
         for number, groups, near in ((1, "13", "x"), (2, "5", "x"), (3, "6", "y"))

@@ -5,6 +5,7 @@ from attrs import evolve, fields
 
 from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.handlers.pinning import find_cached_route
 from pinfold.core.directory.policy.policies import Weights
 from pinfold.core.directory.records.indexes import make_route
 from pinfold.core.directory.state import (
@@ -119,7 +120,8 @@ def test_tenant_sees_only_its_own_groups_and_routes(tenant, visible):
     add_node(ctx, N1)
     for group in (add_group(ctx, "A"), add_group(ctx, "B", tenant="u")):
         state.routes[group] = make_route(state, state.groups[group], state.copies[group][0])
-    for group, route in zip((A, C, B), ctx.cached_routes((A, C, B)), strict=True):
+    for group in (A, C, B):
+        route = find_cached_route(ctx, group)
         assert (ctx.find_group_visible_to_tenant(group), route) == (
             (state.groups[group], state.routes[group]) if group in visible else (None, None)
         )
