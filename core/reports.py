@@ -120,7 +120,10 @@ class Heartbeat:
     facts: tuple[Lasting, ...] = ()
     """Earlier reports that no `HeartbeatSeen` has acknowledged."""
     reads: tuple[tuple[CopyId, int], ...] = ()
-    """Read counts per copy since the last heartbeat, in order of last use. A hint for eviction."""
+    """Read counts per copy since the last heartbeat, in order of last use. A hint for eviction.
+
+    Reads of parts of a run are added up to whole runs, and rounded up.
+    """
     symptoms: tuple[Symptom, ...] = added_field(())
     listing: tuple[NodeName, ...] = added_field(())
     """Shared stores whose scan is still running."""
@@ -140,6 +143,8 @@ class Heartbeat:
     """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
     greets_standbys: bool = added_field(False)
     """True if the node stays connected to the standbys, so that its absence there is a fault."""
+    chunks_read: int = added_field(0)
+    """The number of chunks that `reads` stands for, or 0 if the node does not count them."""
 
 
 class Condition(IntEnum):

@@ -53,6 +53,12 @@ def make_head_spec(run: Spec, length: int) -> Spec:
     return make_run_spec(run, run.members[:length], run.manifests[: length * MANIFEST_BYTES])
 
 
+def count_chunk_starts(spec: Spec, blocks: Sequence[int]) -> int:
+    """Count the chunks whose first block is in `blocks`, so that a split read counts once."""
+    blocks_per_chunk = len(spec.sizes) // len(spec.chunks)
+    return sum([block % blocks_per_chunk == 0 for block in blocks])
+
+
 def get_chunk_manifest(run: Spec, position: int) -> bytes:
     return run.manifests[position * MANIFEST_BYTES : (position + 1) * MANIFEST_BYTES]
 

@@ -14,7 +14,7 @@ from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Peer, Reason, Tier, manifest_hash
+from pinfold.core.ids import Peer, Reason, Tier, manifest_hash
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import discard_bad_instance, release_retired_instances_not_in_use
 from pinfold.core.node.guards import (
@@ -22,6 +22,11 @@ from pinfold.core.node.guards import (
     find_write_guard,
     find_write_refusal,
     list_running_writes,
+)
+from pinfold.core.node.read_counts import (
+    convert_to_whole_reads,
+    count_chunks_read,
+    list_reported_chunks,
 )
 from pinfold.core.node.state import (
     Copy,
@@ -48,6 +53,7 @@ from pinfold.core.requests import (
     WriteEnded,
     Written,
 )
+from pinfold.core.runs import count_chunk_starts
 
 SCRUB_BATCH = 1_024
 """The most copies that one step adds to the scrub queue, or skips in it."""
@@ -514,7 +520,9 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
     )
     ctx.reply(op.client, response, copy.id)
     if op.client and not op.low_priority:
-        _count_reads(ctx, copy.id, 0 in op.blocks)
+        count_chunks_read(ctx, copy.id, count_chunk_starts(copy.spec, op.blocks))
+        if 0 in op.blocks:
+            record_read(ctx.state, copy.id, 1)
     place = find_instance_in_tier(copy, op.tier)
     if op.client and place is not None and place.stage is Stage.VERIFIED:
         ctx.state.lru[op.tier].move_to_end(copy.id)
@@ -526,27 +534,14 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
 def on_shared_memory_reads(ctx: StepContext, request: HaveRead) -> None:
     """Count a local client's shared-memory reads as if they had been `Read` requests."""
     ctx.no_op = True
-    for copy, count in request.reads:
-        if copy in ctx.state.copies:
-            for lru in ctx.state.lru.values():
-                if copy in lru:
-                    lru.move_to_end(copy)
-            ctx.state.shared_reads[copy] = ctx.state.shared_reads.get(copy, 0) + count
-            _count_reads(ctx, copy, count)
-
-
-def _count_reads(ctx: StepContext, copy: CopyId, count: int) -> None:
-    """Count reads for the next heartbeat, because the directory does not see them itself.
-
-    A read that is split into several requests counts once, for the request with block 0.
-    """
-    if count:
-        record_read(ctx.state, copy, count)
-    reads = ctx.state.reads
-    reads[copy] = reads.pop(copy, 0) + count
-    if len(reads) > ctx.config.reads_told_max:
-        ctx.state.shared_reads.pop(next(iter(reads)), None)
-        del reads[next(iter(reads))]
+    state = ctx.state
+    for copy, chunks in list_reported_chunks(state, request):
+        for lru in state.lru.values():
+            if copy in lru:
+                lru.move_to_end(copy)
+        state.shared_reads[copy] = state.shared_reads.get(copy, 0) + chunks
+        count_chunks_read(ctx, copy, chunks)
+        record_read(state, copy, convert_to_whole_reads(state, copy, chunks))
 
 
 def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:

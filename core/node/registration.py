@@ -19,6 +19,7 @@ from pinfold.core.node.guards import (
     format_guards,
     list_peers_reading_copies,
 )
+from pinfold.core.node.read_counts import convert_to_whole_reads
 from pinfold.core.node.state import (
     SPEC_CHARS_MAX,
     Copy,
@@ -275,14 +276,14 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
     unacked = tuple(
         [fact for copy, fact in ctx.state.unacked_facts.items() if copy.shard == link.shard]
     )
-    reads = tuple(
-        [(copy, times) for copy, times in ctx.state.reads.items() if copy.shard == link.shard]
-    )
-    shared = (
-        tuple([ctx.state.shared_reads.pop(copy, 0) for copy, _ in reads])
-        if ctx.state.shared_reads
-        else ()
-    )
+    state = ctx.state
+    chunks = {copy: count for copy, count in state.reads.items() if copy.shard == link.shard}
+    reads = tuple([(copy, convert_to_whole_reads(state, copy, chunks[copy])) for copy in chunks])
+    shared: tuple[int, ...] = ()
+    if state.shared_reads:
+        shared = tuple(
+            [convert_to_whole_reads(state, c, state.shared_reads.pop(c, 0)) for c in chunks]
+        )
     if len(reads) == len(ctx.state.reads):
         ctx.state.reads.clear()  # much faster
     else:
@@ -304,6 +305,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             unacked,
             reads,
             shared=shared,
+            chunks_read=sum(chunks.values()),
             stalled=count_stalled_slots(ctx.state, link.shard),
             evict=ctx.state.eviction_request,
         ),

@@ -513,7 +513,7 @@ class NodeState:
     unacked_facts: dict[CopyId, Lasting] = soft(dict)
     """The latest unacknowledged fact about each copy. Every heartbeat repeats these."""
     reads: dict[CopyId, int] = soft(dict)
-    """How often clients have read each copy since the last heartbeat, in the order of last use."""
+    """The chunks that clients read of each copy since the last heartbeat, in order of last use."""
     next_id: int = soft(1)
     """The next ID for a storage operation, guard or fetch token."""
     move_retry_at: int = soft(0)

@@ -169,8 +169,7 @@ class LocalReader:
     ) -> GotGroup | None:
         got = _read_slab_entry(slab, address, entry, op, read_blocks)
         if got is not None:
-            # Like the node, count the reads of a run by those of its first chunk.
-            self._loop.record_local_read(address, entry.copy, not entry.first_block)
+            self._loop.record_local_read(address, entry.copy, entry.first_block)
         return got
 
     def _is_current(self, entry: SlabEntry) -> bool:

@@ -52,10 +52,12 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
 )
+from pinfold.core.node.read_counts import list_reported_chunks
 from pinfold.core.node.state import NodeState, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat, Part
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
+from pinfold.core.runs import count_chunk_starts
 from pinfold.loops.traces import Tracer, derive_traceparent_for_move, extract_trace
 from pinfold.transport.base import Counters
 
@@ -232,7 +234,9 @@ class DirectoryStats(Stats):
                 if len(self._recent_misses) > TRACKED_MAX:
                     self._recent_misses.popitem(last=False)
         elif type(event) is Heartbeat and event.reads:
-            self.count_event("hits", sum([count for _, count in event.reads]))
+            groups = sum([count for _, count in event.reads])
+            self.count_event("hits", groups)
+            self.count_event("chunk_hits", event.chunks_read or groups)
         for table, key, record in ready.persist:
             if table == HOLDS:
                 self._track_hold(key, record, now_us)
@@ -356,6 +360,7 @@ def _iter_failing_parts(state: DirectoryState) -> Iterator[tuple[str, str]]:
 
 READ_METRICS: Final = [f"read.{tier.name}" for tier in Tier]
 HIT_METRICS: Final = [f"hits.{tier.name}" for tier in Tier]
+CHUNK_HIT_METRICS: Final = [f"chunk_hits.{tier.name}" for tier in Tier]
 STORAGE_METRICS: Final = {
     kind: [f"storage.{word}.{tier.name}" for tier in Tier]
     for kind, word in (
@@ -388,7 +393,9 @@ class NodeStats(Stats):
         """
         self._heartbeat_sent_us = 0
 
-    def observe_state_machine_step(self, event: Any, ready: Ready, now_us: int) -> None:
+    def observe_state_machine_step(
+        self, event: Any, ready: Ready, now_us: int, state: NodeState
+    ) -> None:
         """Record the statistics of one state machine step, from its event and outputs."""
         kind = type(event)
         if kind is Read:
@@ -397,6 +404,8 @@ class NodeStats(Stats):
                 self.record_latency("queue.turn", now_us - self.iteration_us)
         elif kind is HaveRead:
             self.count_event("hits.DRAM", sum(count for _, count in event.reads))
+            chunks = list_reported_chunks(state, event)
+            self.count_event("chunk_hits.DRAM", sum([count for _, count in chunks]))
         elif kind is Tick:
             self._scrub_ids.update(
                 [operation.job for operation in ready.transfer if type(operation) is LoadBlocks]
@@ -410,7 +419,7 @@ class NodeStats(Stats):
             if type(send.message) is Heartbeat:
                 self._heartbeat_sent_us = now_us
         for reply in ready.reply:
-            self._record_response(reply.target, reply.message, now_us)
+            self._record_response(reply.target, reply.message, now_us, state)
         if self.tracer is not None:
             self._trace_step(self.tracer, event, ready, now_us)
 
@@ -439,7 +448,7 @@ class NodeStats(Stats):
                         now_us - self._fetches.pop(fact.copy),
                     )
 
-    def _record_response(self, client: Peer, response: Any, now_us: int) -> None:
+    def _record_response(self, client: Peer, response: Any, now_us: int, state: NodeState) -> None:
         kind = type(response)
         if kind is NodeRefused:
             self.count_event(f"refused.{response.refusal.reason}")
@@ -452,6 +461,9 @@ class NodeStats(Stats):
                     self.tracer.record_span("node Read", extract_trace(response), now_us - since_us)
                 if 0 in response.blocks:  # count one hit per group, even if it is read in parts
                     self.count_event(HIT_METRICS[response.tier])
+                if copy := state.copies.get(response.copy):
+                    chunks = count_chunk_starts(copy.spec, response.blocks)
+                    self.count_event(CHUNK_HIT_METRICS[response.tier], chunks)
 
     def record_storage_io(self, operation: Transfer, waited_us: int, took_us: int) -> None:
         """Record a finished storage operation. A `waited_us` of 0 means that it started at once."""

@@ -35,7 +35,7 @@ def _format_quantile_query(name: str, quantile: float, *labels: str, selector: s
     )
 
 
-HITS: Final = _format_sum_query("pinfold_hits_total")
+HITS: Final = _format_sum_query("pinfold_chunk_hits_total")
 PREFIX_HIT_RATE: Final = (
     _format_sum_query("pinfold_prefix_hits_total")
     + " / "

@@ -6,10 +6,10 @@ counters. `pinfold/loops/stats.py` collects the values and `endpoint.py` serves 
 
 Hits and misses are counted as follows:
 
-- A node counts a hit for each group read, including through shared memory. A partial read counts
-  only if it includes the first block.
-- The directory counts a miss for each requested group that is absent. In a prefix lookup, all later
-  groups are misses too. Puts do not count.
+- A node counts a chunk hit for each chunk read, including through shared memory. A partial read
+  counts only if it includes the chunk's first block. `hits` counts a whole run once.
+- The directory counts a miss for each requested chunk that is absent. In a prefix lookup, all later
+  chunks are misses too. Puts do not count.
 - With several cells, a lookup counts once, at the owner, with the result that the client got from
   all cells.
 """
@@ -189,13 +189,24 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
     ),
     "Reads": (
         _make_counter(
-            "hits", _NODE_ONLY, "process.hits.", "Cache hits: groups read, by source tier.", "tier"
+            "hits",
+            _NODE_ONLY,
+            "process.hits.",
+            "Groups read, by source tier. A run counts once.",
+            "tier",
+        ),
+        _make_counter(
+            "chunk_hits",
+            _NODE_ONLY,
+            "process.chunk_hits.",
+            "Cache hits: chunks read, by source tier.",
+            "tier",
         ),
         _make_counter(
             "misses",
             _DIRECTORY_ONLY,
             "process.misses",
-            "Cache misses: groups requested but not available.",
+            "Cache misses: chunks requested but not available.",
         ),
         _make_counter(
             "prefix_chunks", _DIRECTORY_ONLY, "prefix_chunks", "Chunks requested in chain lookups."

@@ -65,13 +65,14 @@ def compute_counter_increases(
 
 
 def compute_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
-    """Return the fraction of requested groups that were found, or None if there were no requests.
+    """Return the fraction of requested chunks that were found, or None if there were no requests.
 
     Both hits and misses come from the directory's counters. Using the nodes' own hit counters would
     skew the rate, because they are lost when a node exits, while the directory's misses remain.
     """
     counters = samples.get(DIRECTORY, {})
-    hits = counters.get("process.hits", 0)
+    # A directory of 0.5 counts only groups.
+    hits = counters.get("process.chunk_hits", counters.get("process.hits", 0))
     requested = hits + counters.get("process.misses", 0)
     return hits / requested if requested else None
 

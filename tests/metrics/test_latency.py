@@ -17,6 +17,7 @@ from pinfold.core.client.calls import GetGroup
 from pinfold.core.effects import Instance, LoadBlocks, Ready
 from pinfold.core.events import Tick
 from pinfold.core.ids import CopyId, NodeName, Tier
+from pinfold.core.node.state import NodeState
 from pinfold.loops.stats import (
     BUCKET_BOUNDS_US,
     NodeStats,
@@ -132,7 +133,7 @@ def test_scrub_latency_is_not_counted_as_a_stage() -> None:
     stats = NodeStats()
     copy = Instance(CopyId(0, 1, 0), Tier.SSD)
     scrub, client_read = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
-    stats.observe_state_machine_step(Tick(), Ready(transfer=(scrub,)), 0)
+    stats.observe_state_machine_step(Tick(), Ready(transfer=(scrub,)), 0, NodeState())
     stats.record_storage_io(scrub, 5_000, 900_000)
     assert (
         compute_stage_latencies(

@@ -55,6 +55,7 @@ METRIC_NAMES = """
 pinfold_answer_seconds
 pinfold_balancing_total action
 pinfold_broken_link link
+pinfold_chunk_hits_total tier
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_disk_errors_total
@@ -234,6 +235,7 @@ def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: C
         cluster,
         lambda: cache.get_cache(make_key("disk")),
         "hits_total",
+        "chunk_hits_total",
         "read_seconds",
         "storage_seconds",
     )

@@ -279,9 +279,15 @@ def test_heartbeat_takes_only_its_own_shards_facts_reads_and_peers():
             facts=(Freed(C1),),
             reads=((C1, 4), (C2, 6)),
             shared=(0, 2),
+            chunks_read=10,
         ),
         evolve(
-            HEARTBEAT, stuck=stuck, peers=(("n2", 1),), facts=(Freed(OTHER),), reads=((OTHER, 5),)
+            HEARTBEAT,
+            stuck=stuck,
+            peers=(("n2", 1),),
+            facts=(Freed(OTHER),),
+            reads=((OTHER, 5),),
+            chunks_read=5,
         ),
     ]
     assert (state.reads, state.shared_reads, state.links[0].heartbeat_at) == ({}, {}, NOW + 70)
