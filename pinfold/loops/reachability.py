@@ -26,6 +26,7 @@ built-in transport.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any, Final
 
 from attrs import define
@@ -62,8 +63,9 @@ class _Silence:
 class LinkDetector:
     """Watches a client state machine's requests."""
 
-    def __init__(self, machine: Client) -> None:
+    def __init__(self, machine: Client, warn: Callable[..., object] = LOG.warning) -> None:
         self._machine = machine
+        self._warn = warn
         self._silent: dict[Peer, _Silence] = {}
         self._reads: dict[tuple[CallId, CopyId], int] = {}
         """Since when each read that has another copy has waited for its present one."""
@@ -97,7 +99,7 @@ class LinkDetector:
         is_changed = unreachable != state.unreachable
         for node in unreachable:
             if node not in state.unreachable:
-                LOG.warning(
+                self._warn(
                     "pinfold: this client cannot reach the node at %s, and avoids it until it "
                     "responds: see `pinfold status`",
                     strip_public_key(node),
@@ -152,7 +154,7 @@ class LinkDetector:
             leader = getattr(wire, "leader", addresses[0])
             known = [leader] if state.term else addresses
             self._lost_directory = ", ".join(map(strip_public_key, known))
-            LOG.warning(
+            self._warn(
                 "pinfold: this client gets no response from the directory at %s: %s",
                 self._lost_directory,
                 getattr(wire, "standby", "") or "check that it runs, and the network",

@@ -343,6 +343,7 @@ class World(Cluster):
         config = make_client_config(self.shape, client, incarnation)
         process.loop = ClientLoop(self.shape.apply_settings("client", config), process.now_ms)
         process.loop.attach_wire(process, partial(self._make_driver, process))
+        process.loop.detect_broken_links(lambda *_: self.counts.increment("broken links detected"))
 
     def crash_client(self, client: str) -> None:
         self._remove_process(self.members[client])
