@@ -49,6 +49,7 @@ from pinfold.metrics.traces import make_tracer
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
+from pinfold.transport.interface import Transport
 
 if TYPE_CHECKING:
     from pinfold.backends.base import MetadataStore
@@ -148,7 +149,7 @@ class _Host:
         pass
 
 
-class _InMemoryTransport:
+class _InMemoryTransport(Transport):
     """An in-memory transport between state machines in one thread, with immediate delivery.
 
     If `copies` is true, the payload of each write is duplicated. That is needed if a tier may still
@@ -179,7 +180,7 @@ class _InMemoryTransport:
             )
         port.inbox.append((self._name, message))
 
-    def poll(self, _timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         messages = list(self.inbox)
         self.inbox.clear()
         return messages
@@ -190,6 +191,12 @@ class _InMemoryTransport:
 
     def take_problems(self) -> list[Problem]:
         return []
+
+    def wake(self) -> None:
+        """Do nothing, because `poll` never waits."""
+
+    def close(self) -> int:
+        return 0
 
 
 class _LocalWire(_InMemoryTransport):
@@ -251,7 +258,7 @@ class _LocalWire(_InMemoryTransport):
                 ),
             )
 
-        port: Any = _InMemoryTransport(DIRECTORY, ports)
+        port = _InMemoryTransport(DIRECTORY, ports)
         store = open_store()
         # Start from a revision derived from the current time. The data folder may be a duplicate
         # whose disk tier is newer than its metadata.
@@ -299,7 +306,7 @@ class _LocalWire(_InMemoryTransport):
         self._storage_executor = executor
         self._poller.register(executor.fileno(), select.POLLIN)
         boot = f"local-{time.time_ns():x}-{os.urandom(8).hex()}"
-        port: Any = _InMemoryTransport(NODE, ports)
+        port = _InMemoryTransport(NODE, ports)
         loop = NodeLoop(
             Node(config, boot),
             self._host,
@@ -351,7 +358,7 @@ class _LocalWire(_InMemoryTransport):
                 raise MisuseError(f"{kind.__name__} cannot be sent: {error}") from error
         super().send(target, message)
 
-    def poll(self, timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         until_ms = self._now_ms() + timeout_ms
         while True:
             self._run_until_idle()
@@ -438,10 +445,10 @@ class _LocalWire(_InMemoryTransport):
             os.close(self._wakeup_fd)
             self._wakeup_fd = -1
 
-    def close(self) -> None:
+    def close(self) -> int:
         """Shut the node down, flushing memory-only groups to its disk tier if it has one."""
         if self._host.stop_reason:
-            return
+            return 0
         self.shared = SharedMappings()
         self.device = None
         self._host.stop_reason = "closed"
@@ -450,6 +457,7 @@ class _LocalWire(_InMemoryTransport):
                 self._directory.run_once()
                 self._wait_for_event(0 if self._ports[NODE].inbox else 10)
         self.is_closed = True
+        return 0
 
 
 def _open_revision_ceiling_store(path: Path) -> MetadataStore:

@@ -1,8 +1,9 @@
 """Message transport between clients, nodes and the directory.
 
-`base` defines the transport interface, its limits and its errors. `envelope` and `codec` define and
-validate the message format. `zmq` is the network transport. `inproc` is a deterministic transport
-with seeded loss, duplication, reordering and delay.
+`base` defines the transport interface, its limits and its errors, and `interface` the optional
+parts. `envelope` and `codec` define and validate the message format. `zmq` is the network
+transport. `inproc` is a deterministic transport with seeded loss, duplication, reordering and
+delay.
 
 The network transport has these layers, each built on the previous one:
 
@@ -14,7 +15,8 @@ The network transport has these layers, each built on the previous one:
 The layers use these modules:
 
 - `sockets` wraps ZeroMQ, and `direct` wraps the Unix and TCP sockets that bypass it.
-- `streams` and `channel` carry large reads and writes. `runs` and `regions` serve older clients.
+- `streams` and `channel` carry large reads and writes.
+- `released` serves the clients and custom transports of earlier releases.
 - `links` tracks connection state, and `queues` has the bounded queues.
 - `buffers` copies frames and reuses their memory.
 """

@@ -47,6 +47,7 @@ from attrs import define, field
 from pinfold.core.errors import PeerError, PinfoldError, WorldError
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import Peer
+from pinfold.core.requests import Payload
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -283,6 +284,14 @@ class SharedMappings(dict[str, mmap]):
     """
 
 
+@define(eq=False)
+class Destination:
+    """The `views` that receive the bytes of one write, and its payload `data`."""
+
+    views: list[memoryview]
+    data: Payload
+
+
 @define
 class Counters:
     """Cumulative counters of a transport.
@@ -327,7 +336,7 @@ class Counters:
 class PolledWire(Protocol):
     """A transport that an event loop polls. It also serves as the driver's `Wire` port.
 
-    Only `post`, `wake` and `close` may be called outside the thread that created the transport.
+    Only `wake` and `close` may be called outside the thread that created the transport.
 
     - `send`: queue one message for one peer. The module docstring lists the guarantees.
     - `poll`: wait up to `timeout_ms` and return `(source, message)` pairs, in order per source. It
@@ -336,8 +345,6 @@ class PolledWire(Protocol):
       `poll`, batched per peer, so the caller must keep polling.
     - `unreachable`: return each peer for which a delivery has failed since the last call.
     - `take_problems`: return the problems since the last call, for logging.
-    - `post`: queue a message from another thread. The loop sends posted messages in order. Raises
-      `WireBusy` or `WireClosed`.
     - `wake`: interrupt a waiting `poll`.
     - `close`: flush queued messages for a bounded time, close the transport, and return the number
       of unsent messages. In another thread, it only requests the close: the loop's `poll` then
@@ -354,8 +361,6 @@ class PolledWire(Protocol):
     def unreachable(self) -> list[PeerUnreachable]: ...
 
     def take_problems(self) -> list[Problem]: ...
-
-    def post(self, target: str, message: Any) -> None: ...
 
     def wake(self) -> None: ...
 

@@ -8,6 +8,7 @@ from pinfold.transport.base import LIMITS, Limits, MisuseError, is_endpoint
 from pinfold.transport.channel import find_cipher
 from pinfold.transport.dialer import Dialer
 from pinfold.transport.envelope import Welcome
+from pinfold.transport.interface import StreamSource
 from pinfold.transport.keys import KeyPair, strip_public_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.resolver import Resolver
@@ -48,6 +49,10 @@ class ClientWire(Dialer):
             self.store_id = ""
         return not self._has_fixed_store
 
+    @property
+    def streams(self) -> StreamSource:
+        return self
+
     def is_connecting(self, node: Peer) -> bool:
         """Connect to a node if necessary, and return whether the handshake is still under way."""
         link = (self._links.get(node) or self._open_link(node))[0]
@@ -58,7 +63,7 @@ class ClientWire(Dialer):
         return link.is_awaited
 
     def find_stream_address(self, node: Peer) -> StreamAddress | None:
-        link = self._links[node][0] if node in self._links else None
+        link = self.find_link(node)
         return link.streams if link and link.state is LinkState.UP else None
 
     def _on_link_up(self, link: Link, dealer: Dealer, welcome: Welcome, *, is_new: bool) -> None:

@@ -24,6 +24,7 @@ from pinfold.transport.base import (
 from pinfold.transport.codec import encode_message
 from pinfold.transport.direct import Pipe, connect_tcp, connect_unix
 from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject, Welcome
+from pinfold.transport.interface import Connections
 from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.polled import monotonic_ms
@@ -66,6 +67,14 @@ class Dialer(Reactor):
                 peer, outbox = max(self._list_outboxes(), key=lambda each: each[1].bytes)
                 self.counters.abandoned += outbox.clear()
                 self._mark_unreachable(peer)
+
+    @property
+    def connections(self) -> Connections:
+        return self
+
+    def find_link(self, endpoint: str) -> Link | None:
+        link, _ = self._links.get(endpoint, (None, None))
+        return link
 
     def disconnect(self, endpoint: str) -> None:
         """Close the connection to a server, if there is one, and drop its unsent messages."""

@@ -32,7 +32,7 @@ from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
-from pinfold.transport.regions import REGIONS_MAX
+from pinfold.transport.released import REGIONS_MAX
 
 _LENGTH_BYTES: Final = 4
 """Size of the length prefix of each frame."""

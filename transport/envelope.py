@@ -25,6 +25,7 @@ from pinfold.core.events import Message
 from pinfold.core.ids import Peer
 from pinfold.core.plain import added_field, payload_fields
 from pinfold.core.requests import Write
+from pinfold.transport.base import BadBytes, Limits, Oversize
 
 VERSION: Final = 9
 """The protocol version, which rises only for an incompatible change.
@@ -128,9 +129,16 @@ class RunItem:
     shared: tuple[tuple[int, int], ...] = ()
 
 
+def check_block_sizes(item: RunItem, limits: Limits) -> None:
+    if not item.sizes or min(item.sizes) < 0 or len(item.shared) not in (0, len(item.sizes)):
+        raise BadBytes("a write has invalid block sizes")
+    if sum(item.sizes) > limits.frame_bytes_max or len(item.sizes) > limits.blocks_max:
+        raise Oversize(f"a write of {sum(item.sizes)} bytes exceeds frame_bytes_max or blocks_max")
+
+
 @define
 class WriteRun:
-    """The header of a batch of writes whose raw bytes follow on a direct socket (see `runs.py`).
+    """The header of a batch of writes whose raw bytes follow on a direct socket (`released.py`).
 
     `regions` lists all shared memory regions that the node should keep mapped. The descriptors of
     new regions are attached, in order.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import deque
 from contextlib import suppress
 from typing import Any, Self
@@ -30,6 +30,7 @@ from pinfold.transport.base import (
 )
 from pinfold.transport.codec import encode_envelope
 from pinfold.transport.envelope import USER_INPUT_TYPES, VERSION
+from pinfold.transport.interface import Transport
 from pinfold.transport.queues import OutgoingFrame, build_payload_frames
 
 
@@ -37,7 +38,7 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-class PolledBase(ABC):
+class PolledBase(Transport):
     """The base class of polled transports.
 
     `name` is the source of outgoing messages. `store_id` is "" until the metadata store ID is

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from functools import cached_property
 from hmac import compare_digest
-from typing import Any
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
@@ -14,11 +13,12 @@ from pinfold.transport.base import BadBytes
 from pinfold.transport.channel import find_cipher
 from pinfold.transport.direct import Pipe, is_same_user
 from pinfold.transport.envelope import Envelope, StreamOffer, WriteRun
+from pinfold.transport.interface import StreamAcceptor
 from pinfold.transport.listener import Listener
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
-from pinfold.transport.runs import Sink, WriteBatchReceiver, allocate_new_buffer_per_block
+from pinfold.transport.released import Sink, WriteBatchReceiver, allocate_new_buffer_per_block
 from pinfold.transport.streams import NONCE_BYTES, TICKET_BYTES
 
 STALL_MS = 2_000
@@ -34,7 +34,7 @@ class ServerWire(Listener):
     """
 
     sink: Sink | None = None
-    _streams: Any = None
+    _streams: StreamAcceptor | None = None
     wakes_on_send = False
     """Whether `poll` also returns after responses were sent, so that the loop can produce more."""
 
@@ -50,8 +50,8 @@ class ServerWire(Listener):
     def _clients_with_write_in_progress(self) -> dict[str, InboundLink]:
         return {}
 
-    def offer_streams(self, streams: Any) -> None:
-        """Offer streams to clients, and pass those that they open to a `NodeStreams`."""
+    def offer_streams(self, streams: StreamAcceptor) -> None:
+        """Offer streams to clients, and pass those that they open to `streams`."""
         self._streams = streams
         if self._is_encrypted and find_cipher():
             self._listen_on_direct_port()
@@ -66,7 +66,7 @@ class ServerWire(Listener):
         return inbound.streams
 
     def _try_accept_stream(self, pipe: Pipe, greeting: bytes) -> bool:
-        if len(greeting) != TICKET_BYTES + NONCE_BYTES:
+        if self._streams is None or len(greeting) != TICKET_BYTES + NONCE_BYTES:
             return False
         ticket = greeting[:TICKET_BYTES]
         nonce = greeting[TICKET_BYTES:]
@@ -75,7 +75,7 @@ class ServerWire(Listener):
                 del self._unidentified[pipe.fd]
                 self._selector.unregister(pipe.fd)
                 sock = pipe.socket
-                client = inbound.identity
+                client = Peer(inbound.identity)
                 may_map = self._memory >= 0 and self._can_read(client) and is_same_user(sock)
                 self._streams.accept(sock, client, inbound.streams, nonce, may_map)
                 return True

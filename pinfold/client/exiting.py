@@ -7,9 +7,12 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from pinfold.client.loop import Loop
+
+if TYPE_CHECKING:
+    from pinfold.local import _LocalWire
 
 THREAD_NAME: Final = "pinfold-exit"
 
@@ -35,7 +38,7 @@ def _run_last(flush: Callable[[], object]) -> None:
 def _close_or_warn(get_loop: Callable[[], Loop | None], timeout_ms: int) -> None:
     if (loop := get_loop()) is None or loop._process != os.getpid():
         return
-    wire: Any = loop._wire
+    wire = cast("_LocalWire", loop.transport)
     try:
         loop.close(end_session=False, timeout_ms=timeout_ms)
     finally:

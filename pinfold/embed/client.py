@@ -27,6 +27,7 @@ from pinfold.embed.servers import NodeEndpoint
 from pinfold.embed.views import make_failure
 from pinfold.loops.future import CallFailed, CallFuture
 from pinfold.transport.base import MisuseError
+from pinfold.transport.released import LoopWire
 
 
 class _SteppedLoop(Loop):
@@ -34,7 +35,7 @@ class _SteppedLoop(Loop):
 
     has_run = False
 
-    def __init__(self, config: ClientConfig, wire: Any, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, config: ClientConfig, wire: LoopWire, clock_ms: Callable[[], int]) -> None:
         self._init_state(config)
         self._clock_ms = clock_ms
         self._thread = threading.current_thread()

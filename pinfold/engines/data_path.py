@@ -8,7 +8,7 @@ import socket
 import struct
 from contextlib import suppress
 from threading import Thread
-from typing import Any, Final
+from typing import Final
 
 from attrs import define
 
@@ -86,17 +86,17 @@ def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
     has_keys = bool(public_key_of(node.address))
     loops = [c.loop for c in loop.router.cells.values()] if isinstance(loop, CellLoop) else [loop]
     for each in loops:
-        wire: Any = each._wire
+        connections = each.transport.connections
         if node.address in each.shared_memory:
             return DataPath("shared memory", is_local=True, is_shared=True)
-        if not hasattr(wire, "_links"):
+        if connections is None:
             return DataPath("this process's memory", is_local=True, is_shared=True)
-        if (entry := wire._links.get(node.address)) is None:
+        if (link := connections.find_link(node.address)) is None:
             continue
-        pipe = entry[0].direct
+        pipe = link.direct
         if pipe is None or pipe.is_tcp:
             path = _describe_tcp(has_keys, is_direct=pipe is not None)
-            return DataPath(path if entry[0].streams else path + NO_STREAMS)
+            return DataPath(path if link.streams else path + NO_STREAMS)
         with suppress(OSError):  # the I/O thread may have closed the socket
             has_dram = any(fill.tier is Tier.DRAM for fill in status.tiers)
             reason = _explain_unshared_memory(pipe.socket, has_keys, has_dram)

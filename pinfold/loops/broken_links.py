@@ -9,15 +9,49 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 from urllib.parse import quote
 
+from attrs import frozen
+
+from pinfold.core.commands import Locate
 from pinfold.core.directory.records import health
 from pinfold.core.directory.state import DirectoryState
-from pinfold.core.ids import NodeName, Peer
+from pinfold.core.ids import NO_COPY, NodeName, Peer
 from pinfold.core.reports import Part
+from pinfold.core.requests import Read
 from pinfold.transport.keys import strip_public_key
 
 LINK_PREFIX: Final = "link."
 REPORT_TTL_MS: Final = 6_000
 LINKS_PER_TENANT_MAX: Final = 64
+_REPORT_TOKEN: Final = "links"
+
+
+@frozen
+class Ping:
+    """Asks a node for any response."""
+
+    client: Peer
+
+    def encode(self) -> Read:
+        """Return the form that nodes of every release answer: a read of no copy."""
+        return Read(self.client, "probe", NO_COPY, ())
+
+
+@frozen
+class CutOffReport:
+    """Tells a directory the addresses of the nodes that a client cannot reach."""
+
+    client: Peer
+    nodes: tuple[Peer, ...]
+
+    def encode(self) -> Locate:
+        """Return the form that directories of every release accept: a lookup of no group."""
+        return Locate(self.client, _REPORT_TOKEN, (), touch=False, cut_off=self.nodes)
+
+    @staticmethod
+    def decode(message: object) -> CutOffReport | None:
+        if type(message) is Locate and message.token == _REPORT_TOKEN:
+            return CutOffReport(message.client, message.cut_off)
+        return None
 
 
 def make_link_counters(links: Iterable[str]) -> dict[str, int]:

@@ -40,11 +40,15 @@ from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits, limits_of
-from pinfold.loops.broken_links import ClientLinks, iter_node_links, make_link_counters
+from pinfold.loops.broken_links import (
+    ClientLinks,
+    CutOffReport,
+    iter_node_links,
+    make_link_counters,
+)
 from pinfold.loops.hit_curve import HitCurve
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
-from pinfold.loops.reachability import REPORT_TOKEN
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
 from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
@@ -577,8 +581,8 @@ class DirectoryLoop:
                 )
 
     def _record_link_report(self, source: Peer, message: Any, now: int) -> None:
-        if type(message) is commands.Locate and message.token == REPORT_TOKEN:
-            nodes = list_nodes_at(self.machine.state, message.cut_off)
+        if report := CutOffReport.decode(message):
+            nodes = list_nodes_at(self.machine.state, report.nodes)
             tenant = self._roles.tenant_of(source) if self._roles else ""
             self._client_links.record(tenant, source, nodes, now)
         elif type(message) is reports.Heartbeat and message.node in self.machine.state.nodes:

@@ -8,7 +8,7 @@ sockets and reads wait in a queue, so overload causes no repeated work.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,11 +20,9 @@ from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.state import OpKind, find_readable_instance
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
 from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
-from pinfold.loops.stream_slots import INTERNAL
-from pinfold.transport.base import MIB
+from pinfold.transport.base import MIB, Destination
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
-from pinfold.transport.runs import Destination
 
 if TYPE_CHECKING:
     from pinfold.transport.server import ServerWire
@@ -86,6 +84,8 @@ class FlowControl:
         self._waiting_since: dict[Peer, int] = {}
         self.streamed_bytes: Counter[str] = Counter()
         """The buffers of the responses that streams have not sent yet, by client."""
+        self.streamed_reads: Container[tuple[str, str]] = ()
+        """The client and the token of each read whose response a stream awaits."""
         self.waiting_writes: dict[Peer, str] = {}
         """For each client whose stream waits for memory, the token of its next write."""
         wire.sink = self.choose_buffers
@@ -148,12 +148,16 @@ class FlowControl:
     def enqueue_read(self, source: Peer, read: Read) -> None:
         """Queue a read. A retry replaces the original request."""
         reads = self._reads.setdefault(source, {})
-        if len(reads) < QUEUE_MAX or read.token.startswith(
-            INTERNAL
-        ):  # streams have their own bound
+        # Streams have their own bound.
+        if len(reads) < QUEUE_MAX or (source, read.token) in self.streamed_reads:
             reads[read.token] = read
         else:
             self._send_overloaded_refusal(source, read.token, "reads_max")
+
+    def cancel_read(self, source: Peer, token: str) -> None:
+        reads = self._reads.get(source, {})
+        if reads.pop(token, None) and not reads:
+            del self._reads[source]
 
     def admit_reads(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
         """Yield the queued reads that may start now, serving clients round-robin."""
@@ -179,7 +183,9 @@ class FlowControl:
             if self._reads.keys() != {stalled}:
                 self._wire.drop_responses(stalled)
                 queued = self._reads.pop(Peer(stalled), {}).items()
-                if streamed := {t: read for t, read in queued if t.startswith(INTERNAL)}:
+                if streamed := {
+                    t: read for t, read in queued if (stalled, t) in self.streamed_reads
+                }:
                     self._reads[Peer(stalled)] = streamed
         for client in self._sort_waiting_clients(now_ms):
             if total >= READ_BUFFER_BYTES or free_reads <= 0:
@@ -232,10 +238,7 @@ class FlowControl:
             return
         self._notice_ms = now_ms + NOTICE_MS
         self.has_io_progress = False
-        tokens = {
-            client: next(iter(reads)).rpartition(INTERNAL)[2]
-            for client, reads in self._reads.items()
-        }
+        tokens = {client: next(iter(reads)) for client, reads in self._reads.items()}
         tokens |= self._wire.get_in_progress_write_token_by_client() | self.waiting_writes
         for client, token in tokens.items():
             if self._wire.protocol_version_of(client) == VERSION:

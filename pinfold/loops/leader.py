@@ -10,14 +10,15 @@ down needs several.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.ids import Peer
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report
 from pinfold.core.requests import NodeAnswer
-from pinfold.transport.base import PolledWire, Problem, is_endpoint
+from pinfold.transport.base import Problem, is_endpoint
 from pinfold.transport.envelope import Welcome
+from pinfold.transport.interface import Transport
 from pinfold.transport.keys import strip_public_key
 
 LEADER_TIMEOUT_MS: Final = 100
@@ -38,11 +39,11 @@ class LeaderWire:
 
     def __init__(
         self,
-        wire: PolledWire,
+        wire: Transport,
         addresses: Sequence[Peer],
         now_ms: Callable[[], int],
-        on_new_leader: Callable[[Peer], object] = str,
-        on_learned: Callable[[], object] = str,
+        on_new_leader: Callable[[Peer], object] = lambda _: None,
+        on_learned: Callable[[], object] = lambda: None,
     ) -> None:
         self._wire = wire
         self._addresses = addresses
@@ -60,8 +61,10 @@ class LeaderWire:
         self._greet_ms: dict[Peer, int] = {}
         self.standby = ""
         """The last report of a standby about the leader."""
-        if hasattr(wire, "on_welcome"):
-            cast(Any, wire).on_welcome = self._learn_addresses
+        self.counters = wire.counters
+        self.ready_fds: tuple[int, ...] = ()
+        if wire.connections is not None:
+            wire.connections.on_welcome = self._learn_addresses
         self._leader = addresses[0]
         self._term = 0
         self._broadcast_from_ms: int | None = now_ms()
@@ -71,9 +74,6 @@ class LeaderWire:
 
         Resending it to the standbys lets a new leader learn of the node before its next heartbeat.
         """
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._wire, name)
 
     @property
     def leader(self) -> Peer:
@@ -122,7 +122,14 @@ class LeaderWire:
                 if source in self._addresses and not isinstance(message, NodeAnswer)
                 else [(source, message)]
             )
+        self.ready_fds = self._wire.ready_fds
         return received
+
+    def wake(self) -> None:
+        self._wire.wake()
+
+    def close(self) -> int:
+        return self._wire.close()
 
     def unreachable(self) -> list[PeerUnreachable]:
         """Return the unreachable peers, including the directory only if all its addresses are."""
@@ -150,7 +157,7 @@ class LeaderWire:
 
     def leave_cluster(self) -> bool:
         """Forget the old cluster's directories, if the transport can leave that cluster."""
-        if has_left := getattr(self._wire, "leave_cluster", bool)():
+        if has_left := self._wire.leave_cluster():
             self._addresses = self._configured
             self._learned = []
             self._leader = self._configured[0]
@@ -167,7 +174,7 @@ class LeaderWire:
             self._names[endpoint] = name
             # Two connections to one server would displace each other, so keep the configured one.
             if name not in self._configured:
-                cast(Any, self._wire).disconnect(name)
+                self._disconnect(name)
                 self._leader = endpoint if self._leader == name else self._leader
         self.add_addresses(filter(is_endpoint, welcome.directories))
         current = {strip_public_key(each): each for each in (*welcome.directories, endpoint)}
@@ -183,6 +190,10 @@ class LeaderWire:
         self._addresses = [*self._configured, *learned]
         if learned:
             self._on_learned()
+
+    def _disconnect(self, address: Peer) -> None:
+        if self._wire.connections is not None:
+            self._wire.connections.disconnect(address)
 
     def _send_to_standbys(self, message: Any) -> None:
         for address in self._addresses:
@@ -203,5 +214,5 @@ class LeaderWire:
             self._broadcast_from_ms = None
             for address in self._superseded:
                 if address != source:
-                    cast(Any, self._wire).disconnect(address)
+                    self._disconnect(address)
         return [(self._addresses[0], message)]

@@ -27,15 +27,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from attrs import define
 
 from pinfold.core.client import Client
 from pinfold.core.client.calls import CallId, LinkReport
-from pinfold.core.commands import Locate
-from pinfold.core.ids import NO_COPY, CopyId, Peer
-from pinfold.core.requests import Read
+from pinfold.core.driver import Wire
+from pinfold.core.ids import CopyId, Peer
+from pinfold.loops.broken_links import CutOffReport, Ping
+from pinfold.loops.leader import LeaderWire
 from pinfold.transport.keys import strip_public_key
 
 CHECK_MS: Final = 25
@@ -48,8 +49,6 @@ FORGET_MS: Final = 600_000
 """How long a silent node is probed. Its address may be gone for good."""
 DIRECTORY_FAILURES: Final = 5
 REPORT_MS: Final = 2_000
-REPORT_TOKEN: Final = "links"
-"""Marks the empty lookup with which a client reports its broken links."""
 LOG: Final = logging.getLogger("pinfold.links")
 
 
@@ -86,7 +85,7 @@ class LinkDetector:
     def on_message(self, source: Peer) -> None:
         self._silent.pop(source, None)
 
-    def check(self, wire: Any, now: int) -> LinkReport | None:
+    def check(self, wire: Wire, leader: LeaderWire | None, now: int) -> LinkReport | None:
         """Send the probes that are due, and return an event if the state machine must act."""
         state = self._machine.state
         config = self._machine.config
@@ -94,7 +93,7 @@ class LinkDetector:
             return None
         self._checked_ms = now
         self._probe_silent_nodes(wire, now)
-        self._log_directory_link(wire)
+        self._log_directory_link(leader)
         unreachable = tuple([n for n, each in self._silent.items() if each.probes >= PROBES_MISSED])
         is_changed = unreachable != state.unreachable
         for node in unreachable:
@@ -106,12 +105,11 @@ class LinkDetector:
                 )
         if is_changed or (unreachable and now >= self._report_ms):
             self._report_ms = now + REPORT_MS
-            report = Locate(config.client, REPORT_TOKEN, (), touch=False, cut_off=unreachable)
-            wire.send(config.directories[0], report)
+            wire.send(config.directories[0], CutOffReport(config.client, unreachable).encode())
         overdue = self._find_overdue_reads(now)
         return LinkReport(unreachable, overdue) if is_changed or overdue else None
 
-    def _probe_silent_nodes(self, wire: Any, now: int) -> None:
+    def _probe_silent_nodes(self, wire: Wire, now: int) -> None:
         config = self._machine.config
         state = self._machine.state
         for node, silence in list(self._silent.items()):
@@ -121,7 +119,7 @@ class LinkDetector:
             elif now - silence.probed_ms >= config.node_attempt_ms // PROBES_PER_ATTEMPT:
                 silence.probed_ms = now
                 silence.probes += 1
-                wire.send(node, Read(config.client, "probe", NO_COPY, ()))
+                wire.send(node, Ping(config.client).encode())
         for node in state.flights:
             self.on_request(node, now)
 
@@ -140,7 +138,7 @@ class LinkDetector:
                     overdue.append(call)
         return tuple(overdue)
 
-    def _log_directory_link(self, wire: Any) -> None:
+    def _log_directory_link(self, leader: LeaderWire | None) -> None:
         """Log once per outage that the directory has stopped responding."""
         addresses = self._machine.config.directories
         state = self._machine.state
@@ -151,11 +149,10 @@ class LinkDetector:
             min(failures) >= max(2, DIRECTORY_FAILURES // len(addresses))
             and not self._lost_directory
         ):
-            leader = getattr(wire, "leader", addresses[0])
-            known = [leader] if state.term else addresses
+            known = [leader.leader] if leader and state.term else addresses
             self._lost_directory = ", ".join(map(strip_public_key, known))
             self._warn(
                 "pinfold: this client gets no response from the directory at %s: %s",
                 self._lost_directory,
-                getattr(wire, "standby", "") or "check that it runs, and the network",
+                (leader and leader.standby) or "check that it runs, and the network",
             )

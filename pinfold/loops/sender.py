@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pinfold.core.driver import Wire
 from pinfold.core.reports import Report
 from pinfold.loops.logs import Log
 from pinfold.transport.base import MisuseError
+
+if TYPE_CHECKING:
+    from pinfold.loops.streams.node import NodeStreams
+
+
+class StreamRouter:
+    """Sends each of a node's messages on the stream that it belongs to, or else on `wire`."""
+
+    def __init__(self, wire: Wire, streams: NodeStreams) -> None:
+        self._wire = wire
+        self._streams = streams
+
+    def send(self, target: str, message: Any) -> None:
+        if not self._streams.try_send(target, message):
+            self._wire.send(target, message)
 
 
 class SafeSender:

@@ -13,9 +13,11 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 
 
 class FakeNetwork:
-    on_welcome = None
+    on_welcome = counters = None
+    ready_fds = ()
 
     def __init__(self):
+        self.connections = self
         self.now = 0
         self.targets = ""
         self.inbox = []
@@ -130,7 +132,7 @@ def exchange_until(wire, address, servers, condition):
     """Send queries until `condition(received)` holds, where `received` counts them by server."""
     received = [0] * len(servers)
     for _ in range(2_000):
-        wire.send(address, Status(wire.name, "token"))
+        wire.send(address, Status("client/a", "token"))
         wire.poll(2)
         received = [n + len(server.poll(1)) for n, server in zip(received, servers, strict=True)]
         if condition(received):
@@ -171,11 +173,12 @@ def test_address_with_a_rotated_key_is_not_redialed():
     old, new = (f"tcp://127.0.0.1:1#{letter * 43}" for letter in "on")
     closed = []
     wire = SimpleNamespace(
-        on_welcome=None,
-        disconnect=closed.append,
+        connections=SimpleNamespace(disconnect=closed.append),
+        counters=None,
+        ready_fds=(),
         poll=lambda *_: [(new, SimpleNamespace(term=1))],
     )
     leader_wire = LeaderWire(wire, [old, new], lambda: 0)
-    wire.on_welcome(new, new, Welcome("nonce"))
+    wire.connections.on_welcome(new, new, Welcome("nonce"))
     leader_wire.poll(0)
     assert closed == [old]

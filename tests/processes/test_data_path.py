@@ -13,7 +13,7 @@ import pytest
 import pinfold
 from pinfold.client import calls
 from pinfold.core.requests import Read
-from pinfold.loops.stream_jobs import StreamJob
+from pinfold.loops.streams.jobs import StreamJob
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire

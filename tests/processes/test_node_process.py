@@ -48,6 +48,7 @@ class NullPorts:
     """
 
     address = Peer("node/n1")
+    connections = streams = counters = None
     ready_fds = ()
 
     def __init__(self) -> None:

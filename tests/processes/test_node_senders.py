@@ -55,6 +55,8 @@ class RecordingWire(list[tuple[str, Any]]):
     def unreachable(self) -> Any:
         return self.unreachable_events
 
+    connections = streams = None
+
     def take_problems(self) -> Any:
         return ()
 

@@ -15,7 +15,7 @@ import pinfold
 from pinfold.client import calls, chains
 from pinfold.core.errors import PeerError
 from pinfold.core.requests import STREAM_OWNER, Acquire, Let, Read
-from pinfold.loops.stream_jobs import StreamJob
+from pinfold.loops.streams.jobs import StreamJob
 from pinfold.metrics import METRICS
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings import keys

@@ -12,7 +12,7 @@ from pinfold.core.requests import Write
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.runs import allocate_new_buffer_per_block
+from pinfold.transport.released import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
     COPY,

@@ -21,7 +21,7 @@ from pinfold.client.cells import labels
 from pinfold.client.cells.plans import plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
-from pinfold.client.loop import NO_SHARED_MEMORY, Loop, clock_ms
+from pinfold.client.loop import Loop, clock_ms
 from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
@@ -35,6 +35,7 @@ from pinfold.loops.interrupts import can_be_interrupted
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import find_cell, parse_cell_endpoints
 from pinfold.transport.base import SharedMappings
+from pinfold.transport.interface import NO_SHARED_MEMORY
 
 T = TypeVar("T")
 MAINTENANCE_MS: Final = 250
@@ -55,7 +56,6 @@ class CellLoop(Loop):
         open_loop: Callable[[ClientConfig], Loop],
     ) -> None:
         self._init_state(config)
-        self._wire = cast(Any, None)
         self.router = Router(options)
         self._open_loop = open_loop
         self._ready = SimpleQueue[CellCall | Callable[[], None] | None]()
@@ -262,6 +262,10 @@ class CellLoop(Loop):
                 cell.loop.collect_from_client_states(read), cell.name, set()
             )
         )
+
+    @property
+    def device(self) -> None:
+        return None
 
     @property
     def shared_memory(self) -> SharedMappings:

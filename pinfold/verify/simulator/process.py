@@ -20,11 +20,12 @@ from pinfold.core.ids import Peer, Tier
 from pinfold.loops.health import find_storage_medium
 from pinfold.transport.base import Counters, Problem, RequestTooLarge
 from pinfold.transport.inproc import Port
+from pinfold.transport.interface import Transport
 from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, FaultCounts, SimTier
 
 
-class SimProcess:
+class SimProcess(Transport):
     """A simulated process, which provides the clock and the transport for its event loop.
 
     The creator must set `loop`. If `outputs_until_crash` is not None, the process sends that many
@@ -158,9 +159,6 @@ class SimProcess:
 
     def take_problems(self) -> list[Problem]:
         return []
-
-    def post(self, target: str, message: Any) -> None:
-        self.send(target, message)
 
     def wake(self) -> None:
         pass

@@ -24,7 +24,11 @@ from pinfold.core.ids import SLOT_BYTES, CopyId, Key, Layout, Tier, group_id, ma
 from pinfold.core.node import Node
 from pinfold.core.node.state import TierRoom
 from pinfold.core.requests import STREAM_OWNER, Write, WriteEnded
-from pinfold.loops import flow_control, node_streams, stream_slots, stream_threads
+from pinfold.loops import flow_control
+from pinfold.loops.sender import StreamRouter
+from pinfold.loops.streams import node as node_streams
+from pinfold.loops.streams import slots as stream_slots
+from pinfold.loops.streams import threads as stream_threads
 from pinfold.transport import channel, streams
 from pinfold.transport.base import LIMITS
 from tests.model_based.slots.scheduler import SteppedLock, SteppedQueue, hash_objects
@@ -269,7 +273,7 @@ class World:
 
     def run_loop_once(self):
         """Process the input, and then poll as a loop does before it sleeps."""
-        while (messages := self.streams.poll(0)) or self.transfers:
+        while (messages := self._poll()) or self.transfers:
             for _, message in messages:
                 self._step(message)
             while self.transfers:
@@ -279,11 +283,12 @@ class World:
         ready = self.node.step(event, 0)
         self.transfers += ready.transfer
         for each in (*ready.send, *ready.reply):
-            self.streams.send(each.target, each.message)
+            StreamRouter(self, self.streams).send(each.target, each.message)
 
-    def poll(self, timeout_ms, fds):
+    def _poll(self):
+        self.streams.prepare_to_wait(0)
         inbox, self.inbox = self.inbox, []
-        return [("", message) for message in inbox]
+        return [("", message) for message in inbox] + self.streams.take_messages()
 
     def send(self, target, message):
         if type(message) is WriteEnded and (name := NAMES[message.copy]) not in self.stage:

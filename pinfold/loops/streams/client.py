@@ -27,10 +27,12 @@ from pinfold.core.ids import CopyId, Peer
 from pinfold.core.requests import Blocks, Read, Write
 from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempt, VerifiedPayload
-from pinfold.loops.stream_jobs import StreamJob, Transfer
+from pinfold.loops.streams.jobs import StreamJob, Transfer
+from pinfold.transport.base import PolledWire
 from pinfold.transport.channel import KEY_BYTES_MAX, BadFrame
 from pinfold.transport.codec import flatten_buffers
 from pinfold.transport.direct import is_host_unresponsive
+from pinfold.transport.interface import StreamSource
 from pinfold.transport.streams import BATCH_REQUESTS_MAX, Stream, StreamAddress
 
 JOBS_PER_NODE_MAX: Final = 16
@@ -66,14 +68,21 @@ class _NodeStreams:
 
 
 class ClientStreams:
-    """The streams of one client loop. `wire` is a `ClientWire`.
+    """The streams of one client loop.
 
     `fail` ends the calls that wait for a request.
     """
 
-    def __init__(self, machine: Client, wire: Any, fail: Callable[[Any, Refusal], None]) -> None:
+    def __init__(
+        self,
+        machine: Client,
+        wire: PolledWire,
+        source: StreamSource,
+        fail: Callable[[Any, Refusal], None],
+    ) -> None:
         self._machine = machine
         self._wire = wire
+        self._source = source
         self._fail = fail
         self._transfers: dict[str, Transfer] = {}
         self._queued: list[Transfer] = []
@@ -103,7 +112,7 @@ class ClientStreams:
                 attempt = ReadAttempt(message.copy, route.first_block, buffers)
                 if not record.is_internal:
                     self._attempts[exchange.owner] = attempt
-        if 0 < size <= self._wire.limits.frame_bytes_max and _is_serializable(message):
+        if 0 < size <= self._source.limits.frame_bytes_max and _is_serializable(message):
             transfer = self._transfers[exchange.token] = Transfer(
                 exchange.token, exchange.target, exchange.owner, message, size, caller, attempt
             )
@@ -118,8 +127,8 @@ class ClientStreams:
         self._queued = []
         for (name, caller), transfers in lanes.items():
             callers = [job.caller for job in self._jobs if job.node == name]
-            is_small = sum([each.size for each in transfers]) <= self._wire.limits.parcel_bytes
-            if caller in callers or (not is_small and self._wire.is_connecting(name)):
+            is_small = sum([each.size for each in transfers]) <= self._source.limits.parcel_bytes
+            if caller in callers or (not is_small and self._source.is_connecting(name)):
                 self._queued += transfers
             elif is_small or (node := self._find_node(name)) is None or monotonic() < node.retry_s:
                 self._send_as_messages(transfers)
@@ -135,7 +144,7 @@ class ClientStreams:
 
     def _find_node(self, name: Peer) -> _NodeStreams | None:
         """Return a node's streams, or None if it offers none. Each handshake starts afresh."""
-        address = self._wire.find_stream_address(name)
+        address = self._source.find_stream_address(name)
         node = self._nodes.get(name)
         if node is not None and node.address is not address:
             self._nodes.pop(name).close_idle_streams()

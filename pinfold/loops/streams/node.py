@@ -1,6 +1,6 @@
-"""A node's streams, as a transport wrapper.
+"""The streams that a node serves.
 
-`poll` returns their requests as ordinary messages, so each is authorized, limited and counted as
+The loop gets their requests as ordinary messages, so each is authorized, limited and counted as
 usual. Everything in this module runs in the loop's thread, except `_report`.
 """
 
@@ -9,23 +9,33 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
 from threading import Thread
 from typing import TYPE_CHECKING, Any, Final
 
+from attrs import frozen
+
 from pinfold.core.errors import PeerError, Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
 from pinfold.core.limits import PRIORITIES
 from pinfold.core.node import Node
-from pinfold.core.requests import AbortWrite, Blocks, NodeRefused, Read, Write
+from pinfold.core.requests import (
+    AbortWrite,
+    Blocks,
+    Guarded,
+    NodeRefused,
+    Read,
+    Write,
+    WriteAborted,
+)
 from pinfold.loans import LentBlock
 from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
-from pinfold.loops.stream_slots import INTERNAL, GuardedSlots
-from pinfold.loops.stream_threads import Ended, Outgoing, Pacer, Round, ServedStream
+from pinfold.loops.streams.slots import NO_REPLY, GuardedSlots
+from pinfold.loops.streams.threads import Ended, Outgoing, Pacer, Round, ServedStream
 from pinfold.transport.channel import BadFrame
 from pinfold.transport.envelope import RunItem, StreamOffer
 from pinfold.transport.polled import monotonic_ms
@@ -33,17 +43,29 @@ from pinfold.transport.streams import NODE_STALL_S, Batch, Response, Stream
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
+    from pinfold.transport.server import ServerWire
 
 ROUND_BUFFER_BYTES: Final = 8 << 20
 RETRY_MS: Final = 10
 
 
+@frozen
+class ReplyTarget:
+    """The stream that awaits the response to a read of `blocks`."""
+
+    served: ServedStream
+    outgoing: Outgoing
+    blocks: tuple[int, ...]
+
+
 class NodeStreams:
-    """Adds streams to `wire`, a `ServerWire` or a wrapper of one. Set `step` before polling."""
+    """Serves the streams that peers open to `wire`. The loop sets `step`."""
 
     step: Callable[[Any], None]
 
-    def __init__(self, wire: Any, machine: Node, dram: DramTier | None, flow: FlowControl) -> None:
+    def __init__(
+        self, wire: ServerWire, machine: Node, dram: DramTier | None, flow: FlowControl
+    ) -> None:
         self._wire = wire
         self._machine = machine
         self._flow = flow
@@ -51,16 +73,15 @@ class NodeStreams:
         self._slab = dram.open_for_writing() if dram else -1
         self._threads: dict[ServedStream, Thread] = {}
         self._writers: dict[ServedStream, None] = {}
-        self._awaited: dict[tuple[str, str], tuple[ServedStream, Outgoing]] = {}
+        self._reply_targets: dict[tuple[str, str], ReplyTarget] = {}
+        """By client and token."""
+        flow.streamed_reads = self._reply_targets
         self._reports: deque[tuple[ServedStream, Any]] = deque()
         self._inbox: list[tuple[Peer, Any]] = []
         self._has_stepped = False
         self._pacer = Pacer()
         self._counts = Counter(refused=0, direct_bytes=0, sent_bytes=0, received_bytes=0)
         wire.offer_streams(self)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._wire, name)
 
     def collect_counters(self) -> dict[str, int]:
         stalled = self._slots.count_stalled_bytes() if self._slots else 0
@@ -93,7 +114,7 @@ class NodeStreams:
                 self._close_stream(served)
                 if served.round:
                     for copy in served.round.guarded:
-                        self._step_machine(AbortWrite(served.client, INTERNAL, copy))
+                        self._step_machine(AbortWrite(served.client, NO_REPLY, copy))
 
     def _close_stream(self, served: ServedStream) -> None:
         """Start closing a stream. That of a direct writer stays open until the writer is done."""
@@ -121,32 +142,45 @@ class NodeStreams:
         self._has_stepped = True
         self.step(event)
 
-    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+    def prepare_to_wait(self, timeout_ms: int) -> int:
+        """Return how long the loop may wait for messages, at most `timeout_ms`."""
         self._advance_writers()  # the last iteration may have reserved their slots
         if self._has_stepped or self._flow.has_paused_bulk:
-            timeout_ms = 0
-        elif self._flow.waiting_writes:
-            timeout_ms = min(timeout_ms, RETRY_MS)
-        messages: list[tuple[Peer, Any]] = self._wire.poll(timeout_ms, fds)
+            return 0
+        return min(timeout_ms, RETRY_MS) if self._flow.waiting_writes else timeout_ms
+
+    def take_messages(self) -> list[tuple[Peer, Any]]:
         while self._reports:
             self._on_report(*self._reports.popleft())
         self._advance_writers()
         inbox = self._inbox
         self._inbox = []
         self._has_stepped = False
-        return messages + inbox
+        return inbox
 
-    def send(self, target: str, message: Any) -> None:
-        token = getattr(message, "token", "")
-        if not token.startswith(INTERNAL):
-            self._wire.send(target, message)
-        elif type(message) in (Blocks, NodeRefused) and (target, token) in self._awaited:
-            served, outgoing = self._awaited.pop((target, token))
-            outgoing.response.answer, data = message, getattr(message, "data", ())
-            if data and type(data[0]) is not LentBlock:
-                outgoing.buffered_bytes = sum(message.sizes)
-                self._count_buffers(served, outgoing.buffered_bytes)
-            served.orders.put(outgoing)
+    def try_send(self, target: str, message: object) -> bool:
+        """Take a message of the state machine, unless it belongs on the transport."""
+        if not isinstance(message, Blocks | NodeRefused | Guarded | WriteAborted):
+            return False
+        if isinstance(message, Blocks | NodeRefused) and self._try_reply(target, message):
+            return True
+        return message.token.startswith(NO_REPLY)
+
+    def _try_reply(self, client: str, answer: Blocks | NodeRefused) -> bool:
+        target = self._reply_targets.get((client, answer.token))
+        if isinstance(answer, Blocks):
+            is_lent = bool(answer.data) and type(answer.data[0]) is LentBlock
+            if target is None or target.blocks != answer.blocks:
+                return is_lent  # its stream has ended, and a message cannot hold a loan
+            if not is_lent:
+                target.outgoing.buffered_bytes = sum(answer.sizes)
+                self._count_buffers(target.served, target.outgoing.buffered_bytes)
+        elif target is None:
+            return False
+        del self._reply_targets[client, answer.token]
+        target.outgoing.response.answer = answer
+        target.served.orders.put(target.outgoing)
+        return True
 
     def _count_buffers(self, served: ServedStream, change: int) -> None:
         served.buffered_bytes += change
@@ -187,7 +221,10 @@ class NodeStreams:
         del self._threads[served]
         self._writers.pop(served, None)
         self._count_buffers(served, -served.buffered_bytes)
-        self._awaited = {key: each for key, each in self._awaited.items() if each[0] is not served}
+        for (client, token), target in list(self._reply_targets.items()):
+            if target.served is served:
+                del self._reply_targets[client, token]
+                self._flow.cancel_read(served.client, token)
 
     def _find_rank(self, request: Read | Write) -> int | None:
         isolation = self._flow.isolation
@@ -215,13 +252,12 @@ class NodeStreams:
                 read.blocks = blocks
                 count += 1
                 size += flow.sum_block_bytes(read.copy, other.blocks)
-        # A retry gets the same token, with which it keeps its position in a tenant's queue.
-        read.client, read.token = served.client, f"{INTERNAL}{count}{INTERNAL}{read.token}"
+        read.client = served.client
         unanswered: Any = None
         outgoing = Outgoing(Response(first, count, unanswered), size, self._find_rank(read))
-        if earlier := self._awaited.get((served.client, read.token)):
-            self._close_stream(earlier[0])  # it would never get its response
-        self._awaited[served.client, read.token] = served, outgoing
+        if earlier := self._reply_targets.get((served.client, read.token)):
+            self._close_stream(earlier.served)  # it would never get its response
+        self._reply_targets[served.client, read.token] = ReplyTarget(served, outgoing, read.blocks)
         served.window_bytes += size
         self._inbox.append((served.client, read))
 

@@ -18,14 +18,14 @@ from pinfold.core.node.io import has_invalid_blocks
 from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
 from pinfold.core.requests import STREAM_OWNER, Acquire
-from pinfold.loops.stream_threads import Round
+from pinfold.loops.streams.threads import Round
 from pinfold.transport.envelope import RunItem
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
 
-INTERNAL: Final = "~"
-"""Starts the tokens of requests whose responses are not sent as messages."""
+NO_REPLY: Final = "~"
+"""Starts the tokens of the node's requests to its own state machine, which need no response."""
 ROUND_COPIES_MAX, ROUND_BYTES = 32, 64 << 20
 """A round takes no further copy beyond these limits, so that the first ones are sealed soon."""
 DIRECT_SHARE: Final = 4
@@ -65,7 +65,7 @@ class GuardedSlots:
             return False
         self._rounds += current not in self._owners
         owner = self._owners.get(current) or f"{STREAM_OWNER}{client}/{self._rounds}"
-        token = f"{INTERNAL}{copy.id}"
+        token = f"{NO_REPLY}{copy.id}"
         self._step(Acquire(client, token, owner, copy.id, write=True, announces=True))
         if (client, token) not in self._machine.state.guard_by_token:
             return False

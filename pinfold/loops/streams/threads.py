@@ -19,8 +19,7 @@ from pinfold.loans import LentBlock
 from pinfold.transport.base import LIMITS, MIB, Oversize
 from pinfold.transport.channel import split_into_pieces
 from pinfold.transport.codec import flatten_buffers
-from pinfold.transport.envelope import RunItem
-from pinfold.transport.runs import check_block_sizes
+from pinfold.transport.envelope import RunItem, check_block_sizes
 from pinfold.transport.streams import (
     BATCH_REQUESTS_MAX,
     NODE_STALL_S,

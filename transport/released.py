@@ -1,26 +1,39 @@
-"""Receives the batches of writes that clients of releases 0.3 and 0.4 send on a direct socket.
+"""Support for the custom transports and the clients of earlier releases.
 
-A batch consists of a `WriteRun` header, followed by the raw bytes of the blocks. Blocks in a shared
-memory region (`regions.py`) do not pass through the socket.
+A custom transport may have only the six methods of `LoopWire`.
+
+Clients of releases 0.3 and 0.4 send batches of writes on a direct socket: a `WriteRun` header,
+followed by the raw bytes of the blocks. Blocks in a region do not pass through the socket.
+
+A region is a memfd sealed against shrinking, because reading a truncated mapping would crash the
+node. The node maps the region read-only, copies the blocks, and verifies the copied bytes. A client
+that changes the bytes meanwhile therefore only fails its own write.
 """
 
 from __future__ import annotations
 
+import mmap
+import os
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from attrs import define
-
+from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import Peer
-from pinfold.core.requests import Payload, Write
-from pinfold.transport.base import BadBytes, Limits, Oversize
-from pinfold.transport.direct import Pipe
-from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.regions import (
-    REGIONS_MAX,
-    map_region,
-)
+from pinfold.core.requests import Write
+from pinfold.transport.base import BadBytes, Counters, Destination, Limits, Oversize, Problem
+from pinfold.transport.envelope import RunItem, WriteRun, check_block_sizes
+from pinfold.transport.interface import Transport
+
+if TYPE_CHECKING:
+    from pinfold.transport.direct import Pipe
+
+REGIONS_MAX: Final = 64
+"""Maximum shared memory regions per connection. Blocks in further regions use the socket."""
+
+# Defined here because Python builds for an old libc, such as conda-forge's, lack these constants.
+_GET_SEALS = 1034
+_SEAL_SHRINK = 2
 
 RUN_WRITES_MAX: Final = 128
 DELIVERY_DELAY_MS: Final = 50
@@ -30,12 +43,53 @@ Writes that are delivered together need only one report to the directory and one
 """
 
 
-@define(eq=False)
-class Destination:
-    """The `views` that receive the bytes of one write, and its payload `data`."""
+class LoopWire(Protocol):
+    """The least that `connect(make_wire=...)` needs. `base.PolledWire` describes the methods."""
 
-    views: list[memoryview]
-    data: Payload
+    def send(self, target: str, message: Any) -> None: ...
+
+    def poll(self, timeout_ms: int) -> Sequence[tuple[Any, Any]]: ...
+
+    def unreachable(self) -> Sequence[PeerUnreachable]: ...
+
+    def take_problems(self) -> Sequence[Problem]: ...
+
+    def wake(self) -> None: ...
+
+    def close(self) -> Any: ...
+
+
+class _AdaptedWire(Transport):
+    """A `LoopWire` as a transport without optional parts."""
+
+    def __init__(self, wire: LoopWire) -> None:
+        self._wire = wire
+        self.counters = Counters()
+        self.ready_fds = ()
+
+    def send(self, target: str, message: Any) -> None:
+        self._wire.send(target, message)
+
+    def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
+        assert not fds, "only servers wait for descriptors"
+        return list(self._wire.poll(timeout_ms))
+
+    def unreachable(self) -> list[PeerUnreachable]:
+        return list(self._wire.unreachable())
+
+    def take_problems(self) -> list[Problem]:
+        return list(self._wire.take_problems())
+
+    def wake(self) -> None:
+        self._wire.wake()
+
+    def close(self) -> int:
+        self._wire.close()
+        return 0
+
+
+def adapt_wire(wire: LoopWire) -> Transport:
+    return wire if isinstance(wire, Transport) else _AdaptedWire(wire)
 
 
 Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
@@ -54,11 +108,36 @@ def allocate_new_buffer_per_block(
     return Destination(views, tuple(views))
 
 
-def check_block_sizes(item: RunItem, limits: Limits) -> None:
-    if not item.sizes or min(item.sizes) < 0 or len(item.shared) not in (0, len(item.sizes)):
-        raise BadBytes("a write has invalid block sizes")
-    if sum(item.sizes) > limits.frame_bytes_max or len(item.sizes) > limits.blocks_max:
-        raise Oversize(f"a write of {sum(item.sizes)} bytes exceeds frame_bytes_max or blocks_max")
+def shared_buffer(size_bytes: int) -> memoryview:
+    """Allocate zeroed, writable, page-aligned memory, which a forked child shares.
+
+    Puts from it are no faster than from any other buffer. It is freed with its last view.
+
+    Raises ValueError unless `size_bytes` is positive, and OSError if the memory cannot be
+    allocated.
+    """
+    if size_bytes < 1:
+        raise ValueError(f"size_bytes must be positive, got {size_bytes}")
+    return memoryview(mmap.mmap(-1, size_bytes))
+
+
+def map_region(descriptor: int, own_memfd: int) -> memoryview:
+    """Map a client's region read-only and close its descriptor.
+
+    `own_memfd` is any memfd of this process. Raise `BadBytes` if the region is unsafe to map.
+    """
+    import fcntl  # which a browser lacks
+
+    try:
+        # Accept only an ordinary memfd, because reading a hole in huge pages can raise SIGBUS.
+        is_ordinary_memfd = os.fstat(descriptor).st_dev == os.fstat(own_memfd).st_dev
+        if not (is_ordinary_memfd and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
+            raise BadBytes("shared memory must be a memfd sealed against shrinking")
+        return memoryview(mmap.mmap(descriptor, 0, mmap.MAP_SHARED, mmap.PROT_READ))
+    except (OSError, ValueError) as error:
+        raise BadBytes(f"cannot map the client's shared memory: {error}") from None
+    finally:
+        os.close(descriptor)
 
 
 class WriteBatchReceiver:
