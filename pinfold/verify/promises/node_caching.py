@@ -258,12 +258,20 @@ def check_prefetch_promotes_first_copy(step: NodeStep) -> None:
 
 
 def _list_client_reads(step: NodeStep) -> list[tuple[CopyId, int]]:
-    """Return each copy that clients have used, with the number of reads that began."""
+    """Return each copy that clients have used, with the number of chunks whose read began."""
+    copies = step.before.copies
     if type(step.event) is requests.HaveRead:
-        return [(key, count) for key, count in step.event.reads if key in step.before.copies]
+        whole = [(key, count) for key, count in step.event.reads if key in copies]
+        exact = dict(step.event.chunks)
+        return [
+            (key, exact.get(key) or count * len(copies[key].spec.chunks) or 1)
+            for key, count in whole
+        ]
     op = step.op
     if op and op.kind is OpKind.LOAD and not op.low_priority and step.list_replies(requests.Blocks):
-        return [(op.copy, int(0 in op.blocks))]
+        spec = copies[op.copy].spec
+        starts = range(0, len(spec.sizes), spec.key.blocks) if spec.members else [0]
+        return [(op.copy, len(set(starts) & set(op.blocks)))]
     return []
 
 

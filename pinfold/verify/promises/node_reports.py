@@ -58,7 +58,12 @@ def check_heartbeat_reports_reads_once(step: NodeStep) -> None:
     if step.config.reads_told_max > 1:  # or a read in this step may have displaced the other
         require(step.before.reads.keys() <= set(reported), "TTL-1", "a heartbeat omits a read")
     require(not (step.after.reads or step.after.shared_reads), "TTL-1", "a read would count twice")
-    shared = [step.before.shared_reads.get(copy, 0) for copy in reported]
+    chunks = sum(step.before.reads.values())
+    require(heartbeat.chunks_read == chunks or step.op, "TTL-1", "chunk hits are misreported")
+    shared = []
+    for copy in reported:
+        length = len(step.after.copies[copy].spec.chunks) if copy in step.after.copies else 1
+        shared.append(ceil(step.before.shared_reads.get(copy, 0) / length))
     if heartbeat.shared or any(shared):
         require(list(heartbeat.shared) == shared, "TTL-1", "shared-memory reads are misreported")
 
