@@ -7,7 +7,7 @@ from typing import Any
 
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc
-from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
+from pinfold.core.client.calls import CallId, Done, Failed, GetChunks, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release_hold
 from pinfold.core.client.routes import build_failure_with_fallback_advice
 from pinfold.core.client.rpc import DIRECTORY, StepContext
@@ -18,6 +18,7 @@ from pinfold.core.client.sequencing import (
 )
 from pinfold.core.client.state import BACKGROUND, CallRecord
 from pinfold.core.errors import Refusal
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, why_unreadable
 
 NO_PEER = Peer("")
@@ -57,6 +58,12 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
 
 def finish_call(ctx: StepContext, record: CallRecord, outcome: Done | Failed) -> None:
     """Remove a call and send its only response (ANSWER-1)."""
+    if record.positions:
+        # The load gets a copy of the record, which still has the blocks that have arrived.
+        ctx.completions.append(rpc.Completion(record.load, "load", outcome, message=evolve(record)))
+    elif type(record.op) is GetChunks and isinstance(outcome, Failed):
+        for each in [each for each in ctx.state.calls.values() if each.load == record.call]:
+            finish_call(ctx, each, outcome)
     release_call_resources(ctx, record)
     del ctx.state.calls[record.call]
     if record.stored is not None:
@@ -97,7 +104,7 @@ def fail_call(
 
 def make_failure(ctx: StepContext, op: Any, refusal: Refusal, definite: bool) -> Failed:
     return build_failure_with_fallback_advice(
-        ctx.config.degradation, refusal, definite, isinstance(op, GetGroup | ReadRoute)
+        ctx.config.degradation, refusal, definite, isinstance(op, GetGroup | GetChunks | ReadRoute)
     )
 
 

@@ -27,7 +27,8 @@ def on_cluster_replaced(ctx: StepContext) -> None:
     state = ctx.state
     for record in [record for record in state.calls.values() if record.riders]:
         call_lifecycle.take_riders(ctx, record)
-    for record in list(state.calls.values()):
+    # A load ends its own internal calls.
+    for record in [record for record in state.calls.values() if not record.positions]:
         call_lifecycle.fail_call(ctx, record, CLUSTER_REPLACED, definite=False)
     session.end_session(ctx, CLUSTER_REPLACED)
     for exchange in list(state.exchanges.values()):

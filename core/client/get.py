@@ -42,14 +42,14 @@ from pinfold.core.client.call_lifecycle import (
     release_call_resources,
     wait_for_send_window,
 )
-from pinfold.core.client.calls import Done, GetGroup, GotGroup, LinkReport, ReadRoute
+from pinfold.core.client.calls import Done, Failed, GetGroup, GotGroup, LinkReport, ReadRoute
 from pinfold.core.client.holds import get_hold_if_active
 from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord, Degradation, ReadPart
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_hash
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, MovePolicy, NodeName, Tier, manifest_hash
 
 WAITING_POLICIES: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
@@ -59,6 +59,11 @@ STALE_ROUTE_REASONS: Final = frozenset(
 """Reasons for which a node refuses to read one copy, although another copy may be readable."""
 
 CORRUPTION_REASONS: Final = frozenset({"Corrupt", "ManifestMismatch"})
+
+OTHER_COPY_REASONS: Final = (
+    STALE_ROUTE_REASONS | CORRUPTION_REASONS | {"Unreachable", "BreakerOpen"}
+)
+"""Failures of a read after which another route is tried."""
 
 RETRY_LOAD_REASONS: Final = frozenset(
     {"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon", "RateLimited"}
@@ -93,8 +98,7 @@ def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
     # After a stale route, bypass the route cache and ask the directory.
     cached_route = None if record.attempt else find_usable_cached_route(ctx, op)
     if cached_route is not None and not _should_look_for_other_copy(ctx, op, cached_route):
-        routes.get_cached_route(ctx, op.group)
-        replica_choice.count_read_and_refresh_route_if_due(ctx, ctx.state.routes[op.group])
+        count_use_of_cached_route(ctx, op.group)
         start_read(ctx, record, cached_route)
     elif op.cached_route_only:
         fail_call(ctx, record, Refusal("Unreachable", "no working route is cached"), definite=True)
@@ -123,13 +127,19 @@ def find_usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | 
 
     Such reads keep working during a directory outage.
     """
-    cached = ctx.state.routes.get(op.group)
-    if cached is None or needs_pin(op) or not cached.route.address:
+    if needs_pin(op):
         return None
-    if cached.route.run and ctx.state.left.get(cached.route.run, 0) > cached.revision:
-        return None  # this client has since moved or evicted another chunk of the run
-    near = _get_preferred_node(ctx, op)
-    return cached.route if near in (cached.near, cached.route.node) else None
+    return routes.find_usable_route(ctx.state, op.group, _get_preferred_node(ctx, op))
+
+
+def count_use_of_cached_route(ctx: StepContext, group: GroupId) -> None:
+    ctx.state.routes.move_to_end(group)
+    replica_choice.count_read_and_refresh_route_if_due(ctx, ctx.state.routes[group])
+
+
+def is_run_read(record: CallRecord) -> bool:
+    """Whether a call reads several chunks for a load, which verifies and retries each of them."""
+    return len(record.positions) > 1 and isinstance(record.op, GetGroup)
 
 
 def _get_preferred_node(ctx: StepContext, op: GetGroup) -> NodeName:
@@ -209,10 +219,11 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
         return
     # Use the average block size, because a route has only the group's total size.
     block_bytes = max(1, -(-route.size_bytes // max(1, route.blocks)))
-    blocks_per_request = max(
-        1, min(config.chunk_blocks_max, config.read_chunk_bytes // block_bytes)
-    )
     is_streamed = rpc.is_streamed(ctx, route)
+    request_bytes = config.read_chunk_bytes
+    if is_streamed and route.tier < Tier.SSD and is_run_read(record):
+        request_bytes = max(request_bytes, rpc.STREAMED_READ_BYTES)
+    blocks_per_request = max(1, min(config.chunk_blocks_max, request_bytes // block_bytes))
     while record.cursor < len(blocks) and (is_streamed or len(record.tokens) < config.read_window):
         if not (is_streamed or rpc.has_send_window_space(ctx, route.address)):
             wait_for_send_window(ctx, record, route.address)
@@ -250,6 +261,9 @@ def _on_blocks_received(
             Refusal("Corrupt", f"{answer.node} returned different blocks than requested"),
         )
         return
+    if record.parts and bool(record.parts[0].data) != bool(answer.data):
+        on_stale_route(ctx, record, Refusal("Corrupt", "some blocks arrived without data"))
+        return
     position = int(completion.slot.partition(" ")[2])
     part = ReadPart(
         position, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data
@@ -257,7 +271,23 @@ def _on_blocks_received(
     send_read_requests(ctx, ctx.update_call(record, parts=(*record.parts, part)))
 
 
-_position = attrgetter("at")
+def join_parts(parts: tuple[ReadPart, ...]) -> ReadPart:
+    """Join the responses to a read, up to the first one that is missing."""
+    joined = ReadPart(0, (), "", (), Tier.HBM, ())
+    for part in sorted(parts, key=attrgetter("at")):
+        if part.at != joined.at + len(part.sizes):
+            break
+        joined.at = part.at
+        joined.sizes += part.sizes
+        joined.checksum = joined.checksum or part.checksum
+        joined.checksums += part.checksums
+        joined.tier = max(joined.tier, part.tier)
+        joined.data += part.data
+    return joined
+
+
+def make_manifest_refusal(route: answers.Route) -> Refusal:
+    return Refusal("ManifestMismatch", f"{route.copy} at {route.node}")
 
 
 def _complete_read(
@@ -268,34 +298,29 @@ def _complete_read(
     If all blocks were read, first verify them against the manifest hash.
     """
     op = record.op
-    parts = sorted(record.parts, key=_position)
-    sizes = parts[0].sizes
-    checksums = parts[0].checksums
-    data = parts[0].data
-    for part in parts[1:]:
-        sizes = sizes + part.sizes
-        checksums = checksums + part.checksums
-        data = data + part.data
-    if len(data) not in (0, len(blocks)):
-        on_stale_route(ctx, record, Refusal("Corrupt", "some blocks arrived without data"))
+    if is_run_read(record):
+        finish_call(ctx, record, Done(None))
         return
-    algorithm = parts[0].checksum
+    whole = join_parts(record.parts)
     if len(blocks) == route.blocks and blocks == tuple(range(route.blocks)):
-        if manifest_hash(algorithm, tuple(map(len, data)) or sizes, checksums) != route.manifest:
-            on_stale_route(
-                ctx, record, Refusal("ManifestMismatch", f"{route.copy} at {route.node}")
-            )
+        sizes = tuple(map(len, whole.data)) or whole.sizes
+        if manifest_hash(whole.checksum, sizes, whole.checksums) != route.manifest:
+            on_stale_route(ctx, record, make_manifest_refusal(route))
             return
     hold = record.hold if isinstance(op, GetGroup) and op.keep_pin else None
     if hold is not None:
         record = ctx.update_call(record, hold=None)
-    tier = max([part.tier for part in parts])
-    got = GotGroup(route.group, route, blocks, algorithm, checksums, tier, hold, data)
+    got = GotGroup(
+        route.group, route, blocks, whole.checksum, whole.checksums, whole.tier, hold, whole.data
+    )
     finish_call(ctx, record, Done(got, ctx.state.term, ctx.state.revision))
 
 
 def on_stale_route(ctx: StepContext, record: CallRecord, refusal: Refusal) -> None:
     """Abandon a failed read attempt, then try another copy or ask the directory (ROUTE-1)."""
+    if is_run_read(record):
+        finish_call(ctx, record, Failed(refusal, definite=True))
+        return
     ctx.count_event("stale_routes")
     route = record.route
     if route is not None:
@@ -348,7 +373,7 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
     if isinstance(answer, requests.Blocks):
         _on_blocks_received(ctx, record, completion, answer)
     elif isinstance(answer, answers.Route):
-        _on_route_received(ctx, record, answer)
+        on_route_received(ctx, record, answer)
     elif isinstance(answer, answers.Pinned):
         _on_pinned(ctx, record, answer)
     elif isinstance(answer, answers.ReplicaAccepted):
@@ -373,12 +398,12 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
 
 
 def _on_pinned(ctx: StepContext, record: CallRecord, answer: answers.Pinned) -> None:
-    _on_route_received(
+    on_route_received(
         ctx, ctx.update_call(record, hold=get_hold_if_active(ctx, answer.hold)), answer.route
     )
 
 
-def _on_route_received(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
+def on_route_received(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if route.address:
         start_read(ctx, ctx.update_call(record, waits=0), route)
     elif route.loadable and record.attempt + 2 < ctx.config.route_attempts:
@@ -437,14 +462,14 @@ def _on_refusal(
     ctx: StepContext, record: CallRecord, completion: Completion, refusal: Refusal
 ) -> None:
     op = record.op
+    if is_run_read(record):
+        finish_call(ctx, record, Failed(refusal, definite=True))
+        return
     if can_restart_call(refusal):
         pause_call(ctx, release_call_resources(ctx, record), refusal=refusal)
         return
     if record.step == "read":
-        if refusal.reason in STALE_ROUTE_REASONS or refusal.reason in (
-            "Unreachable",
-            "BreakerOpen",
-        ):
+        if refusal.reason in OTHER_COPY_REASONS:
             on_stale_route(ctx, record, refusal)
         else:
             fail_call(ctx, record, refusal, completion.definite)

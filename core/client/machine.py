@@ -21,6 +21,7 @@ from pinfold.core.client import (
     cluster_change,
     get,
     holds,
+    loads,
     pacing,
     put,
     routes,
@@ -46,6 +47,7 @@ from pinfold.core.client.calls import (
     CloseSessionOp,
     ClusterReplaced,
     Do,
+    GetChunks,
     GetGroup,
     LinkReport,
     PutGroup,
@@ -191,6 +193,8 @@ def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = N
     state.calls[event.call] = record = CallRecord(event.call, event.op, ctx.now, deadline)
     if isinstance(event.op, GetGroup | ReadRoute):
         get.start_get(ctx, record)
+    elif isinstance(event.op, GetChunks):
+        loads.start_load(ctx, record)
     elif isinstance(event.op, BeginGroup):
         put.queue_create_command(ctx, record)
     elif isinstance(event.op, PutGroup):
@@ -248,6 +252,8 @@ def _find_breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
     """Return a refusal if a circuit breaker blocks the call's first request, else None."""
     if isinstance(op, GetGroup) and ctx.config.degradation is Degradation.LOCAL_ONLY:
         return None
+    if isinstance(op, GetChunks):  # each of its chunks may need another server
+        return None
     target = DIRECTORY
     if isinstance(op, ReadRoute):
         target = op.route.address
@@ -257,14 +263,7 @@ def _find_breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
             )
     elif isinstance(op, AskNode):
         target = op.target
-    until = rpc.get_breaker_retry_time(ctx, target)
-    if not until:
-        return None
-    return Refusal(
-        "BreakerOpen",
-        f"{ctx.resolve_peer(target)} is not responding",
-        retry_after_ms=until - ctx.now,
-    )
+    return rpc.find_breaker_refusal(ctx, target)
 
 
 def _on_cancel_call(ctx: StepContext, event: CancelCall) -> None:
@@ -290,6 +289,8 @@ def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Compl
     answer = completion.answer
     if completion.slot == "run":
         runs.on_carrier_ended(ctx, record, completion)
+    elif isinstance(record.op, GetChunks):
+        loads.on_completion(ctx, record, completion)
     elif isinstance(record.op, (PutGroup, BeginGroup)):
         is_refused_run = (
             record.riders and record.step == "create" and type(answer) is answers.Refused
@@ -440,7 +441,7 @@ def fire_due_timers(ctx: StepContext) -> None:
     now = ctx.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
         record = state.calls.get(call)
-        if record is not None and record.step != "run":  # its carrier has the same deadline
+        if record is not None and record.step != "run":  # it ends with its internal calls
             expire_call(ctx, record)
             if isinstance(record.op, CloseSessionOp):
                 simple_calls.abandon_closing_session(ctx)

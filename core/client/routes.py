@@ -78,6 +78,16 @@ def get_cached_route(ctx: StepContext, group: GroupId) -> CachedRoute | None:
     return cached
 
 
+def find_usable_route(state: ClientState, group: GroupId, near: NodeName) -> answers.Route | None:
+    """Return the cached route with which a read that prefers `near` can skip the directory."""
+    cached = state.routes.get(group)
+    if cached is None or not cached.route.address:
+        return None
+    if cached.route.run and state.left.get(cached.route.run, 0) > cached.revision:
+        return None  # this client has since moved or evicted another chunk of the run
+    return cached.route if near in (cached.near, cached.route.node) else None
+
+
 def forget_route(ctx: StepContext, group: GroupId, copy: CopyId = NO_COPY) -> None:
     """Drop a group's cached route. If `copy` is given, drop the route only if it lists that copy.
 

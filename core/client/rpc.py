@@ -38,6 +38,8 @@ To enforce it, each request counts as at least `flight_bytes_max // FLIGHT_REQUE
 """
 STREAMED_WRITE_BYTES: Final = 8 << 20
 """The target size of a write on a stream, where it delays no other request."""
+STREAMED_READ_BYTES: Final = 8 << 20
+"""Likewise for the read of a run in memory. From storage, small reads arrive earlier."""
 STREAMED_BYTES_MIN: Final = 128 << 10
 """Smaller groups stay within the windows, because the transport may send them as messages."""
 DIRECTORY = Peer("")
@@ -136,6 +138,15 @@ def get_breaker_retry_time(ctx: StepContext, target: Peer) -> int:
     """Return the time until which the circuit breaker blocks `target`, or 0 if it does not."""
     breaker = ctx.state.breakers.get(ctx.resolve_peer(target))
     return 0 if breaker is None else pacing.breaker_blocked_until(breaker, ctx.now)
+
+
+def find_breaker_refusal(ctx: StepContext, target: Peer) -> Refusal | None:
+    """Return a refusal if the circuit breaker blocks `target`, else None."""
+    until = get_breaker_retry_time(ctx, target)
+    if not until:
+        return None
+    detail = f"{ctx.resolve_peer(target)} is not responding"
+    return Refusal("BreakerOpen", detail, retry_after_ms=until - ctx.now)
 
 
 def is_breaker_open(ctx: StepContext, target: Peer) -> bool:

@@ -13,10 +13,10 @@ from collections import OrderedDict, deque
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from attrs import define
+from attrs import define, field
 
 from pinfold.core.answers import HoldLine, Route
-from pinfold.core.client.calls import CallId, Done, Op
+from pinfold.core.client.calls import CallId, Done, Failed, GotGroup, Op
 from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, make_full_token_bucket
 from pinfold.core.commands import Batch, Body, Unpin, Unref
 from pinfold.core.errors import Refusal
@@ -139,7 +139,9 @@ class ClientConfig:
     write_window: int = 8
     """Maximum write requests in flight per put, unless it uses a stream."""
     read_chunk_bytes: int = 1 << 20
-    """Target payload size of one read request to a node."""
+    """Target payload size of one read request to a node. For a run in memory, on a stream, it is at
+    least 8 MiB.
+    """
     chunk_blocks_max: int = 256
     """Maximum blocks in one request to a node."""
     read_window: int = 8
@@ -301,7 +303,7 @@ class CachedRoute:
 
 @define
 class ReadPart:
-    """The data of one `Blocks` response. `at` orders it among the requested blocks."""
+    """The data of one `Blocks` response. `at` is its end among the requested blocks."""
 
     at: int
     sizes: tuple[int, ...]
@@ -376,6 +378,17 @@ class CallRecord(UpdatedInPlace):
     """For the copy of a run's head, that run."""
     has_created: bool = False
     """Whether the put has stored its chunk in a run, and only lacks its pin."""
+    load: CallId = BACKGROUND
+    """The `GetChunks` call for which this internal call works (see `loads.py`), or ""."""
+    positions: tuple[int, ...] = ()
+    """The chunks of that call that this one looks up or reads."""
+    results: dict[int, GotGroup | Failed] = field(factory=dict)
+    """The results that a `GetChunks` call has so far, by position."""
+
+    @property
+    def origin(self) -> CallId:
+        """The load for which this call works, or else this call."""
+        return self.load if self.positions else self.call
 
 
 class SlowWrites(NamedTuple):
@@ -501,6 +514,8 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
     if state.numbers and state.next_sequence - state.lowest_unanswered_sequence > config.window:
         violations.append("more sequence numbers in flight than the window allows")
     queued = [item.owner for item in state.queue]
+    loads = [record.load for record in state.calls.values() if record.positions]
+    violations += [f"a read outlives its load {load}" for load in loads if load not in state.calls]
     for call, record in state.calls.items():
         if record.queued != (call in queued):
             violations.append(f"call {call}: queued is {record.queued}")
@@ -511,6 +526,7 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
             or record.sought
             or record.stalled
             or record.sleep_until
+            or call in loads
             or (record.carrier in state.calls and call in state.calls[record.carrier].riders)
         ):
             violations.append(
