@@ -28,6 +28,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
+from pinfold.client.batches import RequestBatch
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.streams import bind_caller_cuda_streams
@@ -197,30 +198,25 @@ class AsyncConnection(ConnectionBase):
             raise
 
     async def _run_request(self, request: Request[T], timeout_ms: int) -> T:
-        local = await self._read_locally([request])
-        if local[0] is not None:
-            return local[0]
-        return await self._finish_request(
-            request, await self.run(request.op, timeout_ms=timeout_ms)
-        )
+        (result,) = await self._read_locally([request])
+        if result is not None:
+            return result
+        done = await self.run(request.op, timeout_ms=timeout_ms)
+        return await self._finish_request(request, done)
 
     async def _read_locally(self, requests: Sequence[Request[T]]) -> list[T | None]:
         """Serve read requests from this host's shared memory. The result is None for each miss."""
         if not self._loop.shared_memory or not any(request.reads_data for request in requests):
             return [None] * len(requests)
-        return await _run_in_thread(lambda: list(map(self._local_reader.read, requests)))
+        return await _run_in_thread(partial(self._local_reader.read_many, requests))
 
     async def _run_requests(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
-        local = await self._read_locally(requests)
-        misses = [request for request, got in zip(requests, local, strict=True) if got is None]
-        fetched: list[T | CallFailed] = []
-        for batch, remaining_ms in self._schedule_batches(misses, timeout_ms):
-            results = await self._run_requests_remotely(batch, remaining_ms)
-            fetched += results
-        remote = iter(fetched)
-        return [next(remote) if got is None else got for got in local]
+        batch = RequestBatch(requests, await self._read_locally(requests))
+        for remote, remaining_ms in batch.iter_rounds(self.config, timeout_ms):
+            batch.record(remote, await self._run_requests_remotely(remote, remaining_ms))
+        return batch.results
 
     async def _run_requests_remotely(
         self, requests: Sequence[Request[T]], timeout_ms: int

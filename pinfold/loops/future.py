@@ -65,6 +65,10 @@ class CallFailed(RefusalError):
         self.action = failed.action
         self.exit_code = exit_code(failed.refusal, failed.definite)
 
+    def as_result(self) -> Failed:
+        """Return the failure in the form in which the client state machine reports it."""
+        return Failed(self.refusal, self.definite, self.action)
+
 
 class ConnectionEnded(WorldError):
     """The connection is closed, has failed, or was created before a fork."""

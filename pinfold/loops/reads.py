@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from attrs import define, field
 
 from pinfold.backends.checksums import Fill, fill_and_compute_checksums
 from pinfold.backends.tier import TierRefused
+from pinfold.core.client.calls import CallId, GotGroup
+from pinfold.core.client.loads import list_buffers_by_chunk
+from pinfold.core.client.state import CallRecord, ClientState
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Payload
 from pinfold.transport.buffers import copy_blocks
@@ -24,25 +28,27 @@ class ReadAttempt:
     copy: CopyId
     first_block: int
     """As in `Route`."""
-    buffers: Payload
-    """`GetGroup.buffers`, or () to leave the blocks in the transport's memory."""
-    offsets: dict[int, int] = field(factory=lambda: {0: 0})
-    """Where each block starts in a single buffer, as far as the earlier blocks' sizes are known."""
+    chunk_blocks: int
+    buffers: Sequence[Payload]
+    """For each chunk, its `GetGroup.buffers`, or () to leave it in the transport's memory."""
+    offsets: dict[int, int] = field(factory=dict)
+    """Where each block starts in a chunk's single buffer, as far as earlier sizes are known."""
     verified: dict[int, Any] = field(factory=dict)
     """The blocks that matched their checksums, by `id`."""
 
     def find_target(self, block: int, size: int) -> memoryview | None:
         """Return the caller's memory for a block, or None if it is unknown or has another size."""
-        block -= self.first_block
+        chunk, index = divmod(block - self.first_block, self.chunk_blocks)
+        buffers = self.buffers[chunk] if 0 <= chunk < len(self.buffers) else ()
         target: memoryview
-        if len(self.buffers) == 1:
-            start = self.offsets.get(block)
+        if len(buffers) == 1:
+            start = self.offsets.get(block) if index else 0
             # A node that changes its sizes must not make two blocks overlap.
             if start is None or self.offsets.setdefault(block + 1, start + size) != start + size:
                 return None
-            target = self.buffers[0][start : start + size]
-        elif block < len(self.buffers):
-            target = self.buffers[block]
+            target = buffers[0][start : start + size]
+        elif index < len(buffers):
+            target = buffers[index]
         else:
             return None
         return target if len(target) == size else None
@@ -69,9 +75,40 @@ class ReadAttempt:
                 return False
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
             return False
-        if not self.buffers:
+        if not any(self.buffers):
             response.data = tuple(
                 [b.toreadonly() if type(b) is memoryview else b for b in response.data]
             )
         self.verified.update(zip(map(id, response.data), response.data, strict=True))
         return True
+
+
+class ReadAttempts:
+    """The latest attempt of each read. A caller's load consists of several reads."""
+
+    def __init__(self) -> None:
+        self._by_call: dict[CallId, dict[CallId, ReadAttempt]] = {}
+
+    def find(self, read: CallRecord) -> ReadAttempt | None:
+        return self._by_call.get(read.origin, {}).get(read.call)
+
+    def start_or_continue(self, state: ClientState, read: CallRecord) -> ReadAttempt:
+        """Return the attempt for a read's current route."""
+        route = read.route
+        assert route is not None
+        attempt = self.find(read)
+        if attempt is None or attempt.copy != route.copy:
+            buffers = list_buffers_by_chunk(state, read)
+            chunk_blocks = max(1, route.blocks // len(buffers))
+            attempt = ReadAttempt(route.copy, route.first_block, chunk_blocks, buffers)
+            if not state.calls[read.origin].is_internal:  # else `end_call` is never called
+                self._by_call.setdefault(read.origin, {})[read.call] = attempt
+        return attempt
+
+    def end_call(self, call: CallId, result: object) -> None:
+        """Forget a caller's call, and mark the parts of its result that are verified."""
+        attempts = self._by_call.pop(call, {})
+        verified = {block for attempt in attempts.values() for block in attempt.verified}
+        for got in result if isinstance(result, tuple) else (result,):
+            if isinstance(got, GotGroup) and verified.issuperset(map(id, got.data)):
+                got.data = VerifiedPayload(got.data)

@@ -12,7 +12,7 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.core.client.calls import Call, CallId, Op, PutGroup
+from pinfold.core.client.calls import Call, CallId, GetChunks, Op, PutGroup
 
 WINDOW_CALLS: Final = 512
 WINDOW_BYTES: Final = 256 << 20
@@ -23,6 +23,8 @@ def _count_in_flight_bytes_of_call(op: Op) -> int:
 
     A minimum per call ensures that at most `WINDOW_CALLS` calls are in flight.
     """
+    if isinstance(op, GetChunks):
+        return WINDOW_BYTES // WINDOW_CALLS * len(op.groups)
     return max(WINDOW_BYTES // WINDOW_CALLS, op.spec.size_bytes if isinstance(op, PutGroup) else 0)
 
 

@@ -93,7 +93,7 @@ G = group_id(Key("t", "m", "1", Layout(), "g", 1))
     ],
 )
 def test_routing_selects_the_plan(op, plan):
-    assert plan_op_across_cells(make_router(), op).__name__ == f"_plan_{plan}"
+    assert plan_op_across_cells(make_router(), op).__name__.lstrip("_") == f"plan_{plan}"
 
 
 @pytest.mark.parametrize(

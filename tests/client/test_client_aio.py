@@ -113,7 +113,7 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
             await cache.put_cache(KEY, BLOCKS)
             if is_local:
                 monkeypatch.setattr(loop.Loop, "shared_memory", {"node/n1": None})
-                monkeypatch.setattr(cache._local_reader, "read", block_during_copy)
+                monkeypatch.setattr(cache._local_reader, "read_many", block_during_copy)
             else:
                 monkeypatch.setattr("pinfold.client.calls.copy_blocks", block_during_copy)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))

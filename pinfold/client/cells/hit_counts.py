@@ -8,13 +8,35 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from itertools import takewhile
+from typing import Final, NamedTuple
 
-from pinfold.client.cells.routing import Cell
+from pinfold.client.calls import CLIENT_PLACEHOLDER
+from pinfold.client.cells.routing import Cell, Router
+from pinfold.client.cells.steps import Plan, TimedOp
+from pinfold.core.client.calls import Ask
+from pinfold.core.client.routes import UNREADABLE_REASONS
 from pinfold.core.commands import Locate, PinPrefix
 from pinfold.core.ids import GroupId
 
-Correction = tuple[int, int, int]
-"""See `Locate.correction`."""
+MISS_REASONS: Final = UNREADABLE_REASONS - {"NotSealed"}
+"""The refusals of a read or pin that a cell counts as a miss."""
+
+
+class Correction(NamedTuple):
+    """What to add to a cell's counts (see `Locate.correction`)."""
+
+    chunks: int = 0
+    usable_chunks: int = 0
+    misses: int = 0
+
+
+def send_corrections(router: Router, corrections: Mapping[Cell, Correction]) -> Plan[None]:
+    """Send each correction in a lookup of no groups, which released directories accept too."""
+    steps = {}
+    for cell, correction in corrections.items():
+        query = Locate(CLIENT_PLACEHOLDER, "", (), touch=False, correction=tuple(correction))
+        steps[cell] = TimedOp(Ask(query), router.options.cell_wait_ms)
+    yield steps
 
 
 def compute_corrections(
@@ -37,7 +59,7 @@ def compute_corrections(
         hits = len(own & usable) - len(list(takewhile(at_owner.__contains__, groups)))
         misses = len(own.difference(usable if lookup.prefix else found))
         misses -= len(set(groups).difference(at_owner))
-        if any(correction := (len(orphans) * is_chain, hits * is_chain, misses)):
+        if any(correction := Correction(len(orphans) * is_chain, hits * is_chain, misses)):
             corrections[cell] = correction
         orphans.clear()
     return corrections

@@ -1,69 +1,136 @@
 """Adds the cell's name (a label) to the IDs and node names in results, and strips it from
 operations.
 
-Labels are needed because different cells issue equal IDs and node names.
+Labels are needed because different cells issue equal IDs and node names. The declared type of a
+field decides whether it can contain one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
-from typing import Any, Final
+from abc import ABC, abstractmethod
+from functools import cache, lru_cache
+from typing import Any, Final, get_args, get_type_hints
 
 import attrs
 
+from pinfold.core.answers import NodeLine, Route
+from pinfold.core.client.calls import Failed
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, HoldId, in_cell
+from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, in_cell
 
-NODE_FIELDS: Final = frozenset({"node", "nodes", "target", "near"})
-SKIPPED_FIELDS: Final = frozenset(
-    {"data", "buffers", "spec", "checksums", "blocks", "counters", "missing"}
-)
-"""Fields that are skipped when adding or removing cell names, because they are large and contain no
-ID or node name.
-"""
-_WITHOUT_IDS: Final = int, bytes, type(None)
+_set_cell: Final = lru_cache(maxsize=256, typed=True)(in_cell)
+"""The chunks of a run all have one copy ID."""
+
+
+def _can_have_label(hint: Any) -> bool:
+    if hint in (CopyId, HoldId, NodeName):
+        return True
+    return bool(_list_labeled_fields(hint)) or any(map(_can_have_label, get_args(hint)))
 
 
 @cache
-def _list_fields_that_may_contain_ids(kind: Any) -> tuple[str, ...]:
-    return (
-        tuple(each.name for each in attrs.fields(kind) if each.name not in SKIPPED_FIELDS)
-        if attrs.has(kind)
-        else ()
-    )
+def _list_labeled_fields(kind: Any) -> tuple[str, ...]:
+    if not (isinstance(kind, type) and attrs.has(kind)):
+        return ()
+    hints = get_type_hints(kind)
+    return tuple([name for name in attrs.fields_dict(kind) if _can_have_label(hints[name])])
 
 
-def _map_ids_and_strings(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
-    """Copy `value`, with `change` applied to its IDs and nonempty strings."""
-    kind: Any = type(value)
-    if kind in (CopyId, HoldId, str):
-        return change(field, value) if value and value != NO_COPY else value
-    if kind is tuple:
-        return tuple([_map_ids_and_strings(item, change, field) for item in value])
-    changes = {}
-    for name in _list_fields_that_may_contain_ids(kind):
-        part = getattr(value, name)
-        if not isinstance(part, _WITHOUT_IDS):
-            if (changed := _map_ids_and_strings(part, change, name)) is not part:
-                changes[name] = changed
-    return evolve(value, **changes) if changes else value
+class _Relabeling(ABC):
+    """Copies a value with other IDs and node names. Unchanged records are shared."""
+
+    @abstractmethod
+    def change_id(self, value: Any) -> Any: ...
+
+    @abstractmethod
+    def change_node(self, node: str, field: str) -> NodeName: ...
+
+    def apply(self, value: Any, field: str = "") -> Any:
+        kind = type(value)
+        if kind is Route:
+            return self.change_route(value)
+        if kind is CopyId or kind is HoldId:
+            return value if value == NO_COPY else self.change_id(value)
+        if kind is str:
+            return self.change_node(value, field)
+        if kind is tuple:
+            return tuple([self.apply(item, field) for item in value])
+        return self.change_record(value)
+
+    def change_route(self, route: Route) -> Route:
+        """Like `change_record`, but faster, because every chunk of a lookup or load has a route."""
+        return evolve(
+            route,
+            copy=self.change_id(route.copy),
+            node=self.change_node(route.node, "node"),
+            replicas=route.replicas and self.apply(route.replicas),
+        )
+
+    def change_record(self, record: Any) -> Any:
+        changes = {}
+        kind: Any = type(record)
+        for name in _list_labeled_fields(kind):
+            if part := getattr(record, name):
+                changes[name] = self.apply(part, name)
+        return evolve(record, **changes) if changes else record
 
 
-def add_cell_name_to_ids(value: Any, cell: str, addresses: set[str]) -> Any:
-    """Return the result `value` with the name of `cell` added to its IDs and node names.
+class ResultLabels(_Relabeling):
+    """Labels the results of one cell, and collects the node `addresses` in them."""
 
-    Node addresses found in `value` are added to `addresses`.
+    def __init__(self, cell: str) -> None:
+        self._cell = cell
+        self.addresses = set[str]()
+
+    def change_id(self, value: Any) -> Any:
+        return _set_cell(value, self._cell)
+
+    def change_node(self, node: str, field: str) -> NodeName:
+        return NodeName(f"{self._cell}/{node}")
+
+    def change_route(self, route: Route) -> Route:
+        self.addresses.add(route.address)
+        return super().change_route(route)
+
+    def change_record(self, record: Any) -> Any:
+        if type(record) is Failed:
+            refusal = record.refusal
+            detail = f"cell {self._cell}: {refusal.detail or refusal.info.meaning}"
+            return evolve(record, refusal=evolve(refusal, detail=detail))
+        if type(record) is NodeLine:
+            self.addresses.add(record.address)
+        return super().change_record(record)
+
+
+class LabelStripper(_Relabeling):
+    """Prepares operations for `cell`.
+
+    `named_cells` collects the removed labels. It contains "" if some ID had none.
     """
 
-    def add_cell_name(field: str, part: Any) -> Any:
-        if not isinstance(part, str):
-            return in_cell(part, cell)
-        if field == "address":
-            addresses.add(part)
-        return f"{cell}/{part}" if field in NODE_FIELDS else part
+    def __init__(self, cell: str = "", home: str = "") -> None:
+        self._cell = cell
+        self._home = home
+        self.named_cells = set[str]()
 
-    return _map_ids_and_strings(value, add_cell_name)
+    def change_id(self, value: Any) -> Any:
+        self.named_cells.add(value.cell)
+        return _set_cell(value, "")
+
+    def change_node(self, node: str, field: str) -> NodeName:
+        if field == "near":  # only a preference, which selects no cell
+            return NodeName(resolve_preferred_node_in_cell(self._cell, node, self._home))
+        cell, name = split_node_name(node)
+        if not cell:
+            return NodeName(node)
+        self.named_cells.add(cell)
+        return NodeName(name)
+
+
+def list_named_cells(op: Any) -> set[str]:
+    stripper = LabelStripper()
+    stripper.apply(op)
+    return stripper.named_cells
 
 
 def split_node_name(node: str) -> tuple[str, str]:
@@ -79,25 +146,3 @@ def resolve_preferred_node_in_cell(cell: str, near: str, home: str) -> str:
     """
     near_cell, node = split_node_name(near)
     return node if (near_cell or home or cell) == cell else ""
-
-
-def strip_cell_name_from_ids(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
-    """Return `op` without cell names in its IDs and node names, and the set of the removed cell
-    names.
-
-    The set contains "" if some ID had no cell name.
-    """
-    named_cells = set[str]()
-
-    def strip_cell_name(field: str, part: Any) -> Any:
-        if not isinstance(part, str):
-            named_cells.add(part.cell)
-            return in_cell(part, "")
-        if field == "near":
-            return resolve_preferred_node_in_cell(cell, part, home)
-        if field in NODE_FIELDS and split_node_name(part)[0]:
-            named_cells.add(split_node_name(part)[0])
-            return split_node_name(part)[1]
-        return part
-
-    return _map_ids_and_strings(op, strip_cell_name), named_cells

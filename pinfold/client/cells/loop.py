@@ -18,7 +18,8 @@ from typing import Any, Final, TypeVar, cast
 
 from pinfold.client import calls
 from pinfold.client.cells import labels
-from pinfold.client.cells.plans import plan_op_across_cells
+from pinfold.client.cells.member import MemberLoop
+from pinfold.client.cells.plans import needs_plan_in_one_cell, plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
 from pinfold.client.loop import Loop, clock_ms
@@ -29,7 +30,7 @@ from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.callers import WAITING_CALLER
-from pinfold.loops.client import CallFuture, ConnectionEnded
+from pinfold.loops.client import CallFuture, ConnectionEnded, LoopWire
 from pinfold.loops.future import check_timeout
 from pinfold.loops.interrupts import can_be_interrupted
 from pinfold.settings import ClientSettings
@@ -44,8 +45,8 @@ MAINTENANCE_MS: Final = 250
 class CellLoop(Loop):
     """A loop that forwards each operation to the loops of the cells involved.
 
-    `open_loop` connects to one cell. Each cell's loop has its own client state machine, so the one
-    inherited from `Loop` is unused.
+    Each cell's loop has its own transport and client state machine, so the machine inherited from
+    `Loop` is unused.
     """
 
     def __init__(
@@ -53,11 +54,11 @@ class CellLoop(Loop):
         config: ClientConfig,
         entries: Sequence[str],
         options: ClientSettings,
-        open_loop: Callable[[ClientConfig], Loop],
+        make_wire: Callable[[str], LoopWire],
     ) -> None:
         self._init_state(config)
         self.router = Router(options)
-        self._open_loop = open_loop
+        self._make_cell_wire = make_wire
         self._ready = SimpleQueue[CellCall | Callable[[], None] | None]()
         self._cells_lock = threading.RLock()
         self._removed: dict[Cell, int] = {}
@@ -119,15 +120,10 @@ class CellLoop(Loop):
         near = labels.resolve_preferred_node_in_cell(name, config.near, self.router.home)
         client = config.client.replace(config.boot, token)
         directories = tuple(map(Peer, addresses))
-        loop = self._open_loop(
-            evolve(
-                config,
-                client=Peer(client),
-                boot=token,
-                directories=directories,
-                near=NodeName(near),
-            )
+        config = evolve(
+            config, client=Peer(client), boot=token, directories=directories, near=NodeName(near)
         )
+        loop = MemberLoop(config, partial(self._make_cell_wire, client), name)
         cell = Cell(name, loop, LocalReader(loop))
         self._probes[cell] = probe_cell(cell, (), self.router.options.cell_wait_ms)
         return cell
@@ -145,6 +141,12 @@ class CellLoop(Loop):
             # loop, which reports the usual error.
             return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
         self._check_open(closing)
+        cell = self.router.only_cell
+        if cell and not any(needs_plan_in_one_cell(self.router, op) for op, _ in ops):
+            stripper = labels.LabelStripper(cell.name, self.router.home)
+            stripped = [(stripper.apply(op), finish) for op, finish in ops]
+            if stripper.named_cells <= {cell.name}:  # otherwise a plan reports the wrong cell
+                return cell.loop.submit_all(stripped, timeout_ms, closing=closing)
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
         started = [
             CellCall(
@@ -258,9 +260,7 @@ class CellLoop(Loop):
         return tuple(
             item
             for cell in cells
-            for item in labels.add_cell_name_to_ids(
-                cell.loop.collect_from_client_states(read), cell.name, set()
-            )
+            for item in cell.loop.labels.apply(cell.loop.collect_from_client_states(read))
         )
 
     @property
@@ -286,16 +286,27 @@ class CellLocalReader:
 
     def read_many(self, requests: Sequence[calls.Request[T]]) -> list[T | None]:
         results: list[T | None] = []
+        if cell := self._router.only_cell:
+            return self._read_from_cell(cell, requests)
         for cell, batch in groupby(requests, self._find_cell):
-            if cell is None:
-                results += [None for _ in batch]
-                continue
-            adapted = [
-                evolve(each, op=self._adapt_op_to_cell(cast(GetGroup, each.op), cell))
-                for each in batch
-            ]
-            for got in cell.local_reader.read_many(adapted):
-                results.append(labels.add_cell_name_to_ids(got, cell.name, cell.addresses))
+            part = list(batch)
+            results += self._read_from_cell(cell, part) if cell else [None] * len(part)
+        return results
+
+    def _read_from_cell(self, cell: Cell, requests: Sequence[calls.Request[T]]) -> list[T | None]:
+        adapted = [
+            evolve(each, op=self._adapt_op_to_cell(each.op, cell))
+            if type(each.op) is GetGroup and each.op.near
+            else each
+            for each in requests
+        ]
+        results = cell.local_reader.read_many(adapted)
+        labeling = cell.loop.labels
+        for got in results:
+            if isinstance(got, GotGroup):
+                # No route cache shares the route of a local read, so it is changed in place.
+                got.route.copy = labeling.change_id(got.route.copy)
+                got.route.node = labeling.change_node(got.route.node, "node")
         return results
 
     def _find_cell(self, request: calls.Request[T]) -> Cell | None:
@@ -304,22 +315,11 @@ class CellLocalReader:
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
         cell = self._router.first_cell_to_try(op.group)
-        return (
-            labels.add_cell_name_to_ids(
-                cell.local_reader.view(self._adapt_op_to_cell(op, cell)), cell.name, cell.addresses
-            )
-            if cell
-            else None
-        )
+        if cell is None:
+            return None
+        found = cell.local_reader.view(self._adapt_op_to_cell(op, cell))
+        return cast("tuple[GotGroup, Callable[[], bool]] | None", cell.loop.labels.apply(found))
 
     def _adapt_op_to_cell(self, op: GetGroup, cell: Cell) -> GetGroup:
-        return (
-            evolve(
-                op,
-                near=NodeName(
-                    labels.resolve_preferred_node_in_cell(cell.name, op.near, self._router.home)
-                ),
-            )
-            if op.near
-            else op
-        )
+        near = labels.resolve_preferred_node_in_cell(cell.name, op.near, self._router.home)
+        return evolve(op, near=NodeName(near))

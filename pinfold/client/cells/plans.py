@@ -1,61 +1,55 @@
-"""Plans that run each operation across cells.
-
-A plan is a generator that does no I/O. It yields a dict with the request (step) to send to each
-cell, and receives a dict with each cell's outcome.
-"""
+"""Chooses the plan that runs an operation across cells (see `steps.py`)."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Sequence
-from itertools import takewhile
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 from pinfold.client.calls import CLIENT_PLACEHOLDER, AskEveryCell
 from pinfold.client.cells import labels, merging
-from pinfold.client.cells.hit_counts import Correction, compute_corrections
+from pinfold.client.cells.hit_counts import MISS_REASONS, Correction, send_corrections
+from pinfold.client.cells.loads import plan_load
+from pinfold.client.cells.lookups import plan_lookup
 from pinfold.client.cells.routing import Cell, Router
+from pinfold.client.cells.steps import (
+    TRY_OTHER_CELL_REASONS,
+    CellOutcome,
+    Plan,
+    Probe,
+    TimedOp,
+    find_cells_with_groups,
+    make_failure,
+)
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
-from pinfold.core.client.calls import Ask, AskNode, CloseSessionOp, Do, Done, Failed, GetGroup
-from pinfold.core.client.routes import UNREACHABLE_REASONS, UNREADABLE_REASONS
+from pinfold.core.client.calls import (
+    Ask,
+    AskNode,
+    BeginGroup,
+    CloseSessionOp,
+    Do,
+    Done,
+    Failed,
+    GetChunks,
+    GetGroup,
+    PutGroup,
+    ReadRoute,
+    WriteBlocks,
+)
 from pinfold.core.command_table import COMMAND_TABLE, Routing
-from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import GroupId, HoldId, Reason, State
+from pinfold.core.ids import GroupId
 
-
-class Probe(NamedTuple):
-    """A read-only lookup that waits at most `cell_wait_ms`.
-
-    Its outcome maps each group to a `Route` or `Missing`, or is a `CallFailed`.
-    """
-
-    groups: Sequence[GroupId] = ()
-
-
-class TimedOp(NamedTuple):
-    """An operation with its own timeout."""
-
-    op: Any
-    timeout_ms: int
-
-
-T = TypeVar("T")
-Plan = Generator[dict[Cell, Any], dict[Cell, Any], T]
-CellOutcome = Done | CallFailed
-TRY_OTHER_CELL_REASONS: Final = UNREACHABLE_REASONS | UNREADABLE_REASONS | {"Degraded"}
-"""Refusal reasons after which the operation is retried in another cell, which may have the
-group.
-"""
+FORWARDED: Final = frozenset(
+    {PutGroup, BeginGroup, WriteBlocks, GetGroup, GetChunks, ReadRoute}
+    | {commands.Locate, commands.PinPrefix, commands.Pin, commands.Unpin}
+    | {commands.Ref, commands.Unref}
+)
 EVERY_CELL_COMMANDS: Final = frozenset(
     kind
     for kind, entry in COMMAND_TABLE.items()
     if entry.routing in (Routing.EVICTION, Routing.RELEASE, Routing.BROADCAST)
 )
-
-
-def make_failure(reason: str, detail: str) -> CallFailed:
-    return CallFailed(Failed(Refusal(reason, detail), definite=True))
 
 
 def _list_items(body: Any) -> Sequence[Any]:
@@ -64,10 +58,23 @@ def _list_items(body: Any) -> Sequence[Any]:
     return [body.body if isinstance(body, commands.Explain) else body]
 
 
+def _get_body(op: Any) -> Any:
+    if isinstance(op, Do):
+        return op.body
+    return op.query if isinstance(op, Ask) else op
+
+
+def needs_plan_in_one_cell(router: Router, op: Any) -> bool:
+    """Whether a plan does more than forward the operation, even if the list has only one cell."""
+    return router.needs_cache_keys or type(_get_body(op)) not in FORWARDED
+
+
 def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
-    body: Any = op.body if isinstance(op, Do) else op.query if isinstance(op, Ask) else op
+    if isinstance(op, GetChunks):
+        return plan_load(router, op)
+    body = _get_body(op)
     items = _list_items(body)
-    named_cells = labels.strip_cell_name_from_ids(op)[1]
+    named_cells = labels.list_named_cells(op)
     routing = _find_routing(body)
     item_routings = set(map(_find_routing, items))
     if item_routings == {Routing.EVICTION} and routing is not Routing.DRY_RUN:
@@ -75,7 +82,7 @@ def plan_op_across_cells(router: Router, op: Any) -> Plan[CellOutcome]:
     if named_cells or isinstance(body, commands.Batch) or Routing.WRITE in item_routings:
         return _plan_single_cell_op(router, op, items, named_cells)
     if routing is Routing.LOOKUP:
-        return _plan_lookup(router, op, body)
+        return plan_lookup(router, body, everywhere=isinstance(op, AskEveryCell))
     if routing is Routing.RELEASE:
         return _plan_release(router, op, body.request)
     if routing is Routing.STATUS:
@@ -119,7 +126,7 @@ def _plan_single_cell_op(
     for item in items:
         if type(item) in EVERY_CELL_COMMANDS:
             chosen.update(cells.values())
-        elif named_cells and (len(items) == 1 or labels.strip_cell_name_from_ids(item)[1]):
+        elif named_cells and (len(items) == 1 or labels.list_named_cells(item)):
             continue
         elif hasattr(item, "spec"):
             chosen.add(router.assigned_cell_of(item.spec.group))
@@ -142,180 +149,30 @@ def _plan_single_cell_op(
     return outcome
 
 
-def _find_cell_with_group(cells: Iterable[Cell], group: GroupId) -> Plan[Cell | None]:
-    """Probe `cells` and return the first in which the group is readable.
-
-    If there is none, return a cell in which the group is being written or has an unreachable copy,
-    or else None.
-    """
-    probed = yield dict.fromkeys(cells, Probe([group]))
-    results = {cell: found[group] for cell, found in probed.items() if isinstance(found, dict)}
-    candidates = [
-        cell
-        for cell, result in results.items()
-        if isinstance(result, answers.Route) or 0 <= result.state < State.EVICTING
-    ]
-    return min(
-        candidates, key=lambda cell: isinstance(results[cell], answers.Missing), default=None
-    )
-
-
 def _plan_single_group_op(router: Router, op: Any, body: Any, group: GroupId) -> Plan[CellOutcome]:
     """Plan a single-group operation in the cell that has the group."""
     cell = router.first_cell_to_try(group)
     if cell is None or cell.unresponsive or isinstance(body, commands.Await | commands.Explain):
-        candidates = router.fallback_cells(group, None)
-        found = yield from _find_cell_with_group(candidates, group)
-        cell = found or cell or min(router.cells.values(), key=lambda each: each.unresponsive)
+        found = yield from find_cells_with_groups({group: router.fallback_cells(group, None)})
+        cell = found.get(group) or cell or router.any_cell
     outcome: CellOutcome = (yield {cell: op})[cell]
-    if isinstance(outcome, CallFailed) and outcome.refusal.reason in TRY_OTHER_CELL_REASONS:
-        # A get, pin or ref may be retried in another cell even if its first attempt may have taken
-        # effect. Any hold from the first attempt is released in the background.
-        if outcome.definite or isinstance(body, GetGroup | commands.Pin | commands.Ref):
-            if other := (
-                yield from _find_cell_with_group(router.fallback_cells(group, cell), group)
-            ):
-                is_miss = outcome.refusal.reason in UNREADABLE_REASONS - {"NotSealed"}
-                if is_miss and isinstance(body, GetGroup | commands.Pin):
-                    yield from _send_corrections(router, {cell: (0, 0, -1)})
-                cell = other
-                outcome = (yield {other: op})[other]
+    if isinstance(outcome, CallFailed) and _may_try_other_cell(body, outcome):
+        found = yield from find_cells_with_groups({group: router.fallback_cells(group, cell)})
+        if found:
+            if outcome.refusal.reason in MISS_REASONS and isinstance(body, GetGroup | commands.Pin):
+                yield from send_corrections(router, {cell: Correction(misses=-1)})
+            cell = found[group]
+            outcome = (yield {cell: op})[cell]
     if isinstance(outcome, Done):
         router.remember_group_cell(group, cell)
     return outcome
 
 
-def _send_corrections(router: Router, corrections: dict[Cell, Correction]) -> Plan[None]:
-    if corrections:
-        empty = commands.Locate(CLIENT_PLACEHOLDER, "", (), touch=False)
-        yield {
-            cell: TimedOp(Ask(evolve(empty, correction=each)), router.options.cell_wait_ms)
-            for cell, each in corrections.items()
-        }
-
-
-def _group_by_cell(pairs: Iterable[tuple[Cell | None, GroupId]]) -> dict[Cell, tuple[GroupId, ...]]:
-    parts: dict[Cell | None, list[GroupId]] = {}
-    for cell, group in pairs:
-        parts.setdefault(cell, []).append(group)
-    return {cell: tuple(groups) for cell, groups in parts.items() if cell}
-
-
-def _plan_lookup(
-    router: Router, op: Any, body: commands.Locate | commands.PinPrefix
-) -> Plan[CellOutcome]:
-    """Plan a lookup: ask the cell to which each group is assigned, then probe the other cells for
-    the groups that were not found.
-
-    A probe changes nothing. In the other cells, a group is pinned or counted as accessed only after
-    a probe has found it there.
-    """
-    routes: dict[GroupId, answers.Route] = {}
-    holds: dict[GroupId, HoldId] = {}
-    absent: dict[GroupId, Any] = {}
-    outcomes: list[CellOutcome] = []
-    counted_by: dict[Cell, Sequence[GroupId]] = {}
-
-    def query_cells(
-        pairs: Iterable[tuple[Cell | None, GroupId]], *, counted: bool = True
-    ) -> Plan[None]:
-        parts = {
-            cell: evolve(body, groups=groups, prefix=False, counted=counted)
-            for cell, groups in _group_by_cell(pairs).items()
-        }
-        responses = yield {
-            cell: Ask(part) if isinstance(part, commands.Locate) else Do(part)
-            for cell, part in parts.items()
-        }
-        for cell, outcome in responses.items():
-            outcomes.append(outcome)
-            if isinstance(outcome, Done):
-                value = outcome.value
-                counted_by.setdefault(cell, parts[cell].groups if counted else ())
-                routes.update({route.group: route for route in value.routes})
-                holds.update(
-                    zip(
-                        [route.group for route in value.routes],
-                        getattr(value, "holds", ()),
-                        strict=False,
-                    )
-                )
-                absent.update(
-                    {result.group: result for result in value.missing}
-                    if isinstance(value, answers.Located)
-                    else value.others
-                )
-                for route in value.routes:
-                    router.remember_group_cell(route.group, cell)
-
-    owners = {group: router.assigned_cell_of(group) for group in body.groups}
-    everywhere = isinstance(op, AskEveryCell)
-    skipped = {cell for cell in owners.values() if cell and cell.unresponsive}
-    # Skip unresponsive cells, unless all groups of this lookup are assigned to such cells.
-    if skipped == set(owners.values()):
-        skipped.clear()
-    yield from query_cells((cell, group) for group, cell in owners.items() if cell not in skipped)
-    if refused := [
-        result
-        for result in outcomes
-        if isinstance(result, CallFailed) and result.refusal.reason not in TRY_OTHER_CELL_REASONS
-    ]:
-        return refused[0]
-    others = {
-        cell: router.fallback_cells(groups[0], cell)
-        for cell, groups in _group_by_cell((item, key) for key, item in owners.items()).items()
-    }
-    wanted = [(group, cell) for group, cell in owners.items() if everywhere or group not in routes]
-    parts = _group_by_cell(
-        (other, group)
-        for group, cell in wanted
-        for other in (others[cell] if cell else router.fallback_cells(group, None))
-    )
-    probed = {
-        cell: found
-        for cell, found in (yield {key: Probe(item) for key, item in parts.items()}).items()
-        if isinstance(found, dict)
-    }
-    hits = [
-        (cell, group)
-        for cell, found in probed.items()
-        for group in parts[cell]
-        if isinstance(found[group], answers.Route)
-    ]
-    if (
-        not (hits or any(isinstance(result, Done) for result in outcomes))
-        and owners
-        and (outcomes or not probed)
-    ):
-        return outcomes[0] if outcomes else make_failure("Unreachable", "no cell is responding")
-    if everywhere:
-        return Done(
-            answers.Located((*routes.values(), *(probed[cell][group] for cell, group in hits)), ())
-        )
-    source = {group: cell for cell, group in reversed(hits)}
-    at_owner = set(routes)
-    yield from query_cells(((source.get(group), group) for group in owners), counted=False)
-    corrections = compute_corrections(body, counted_by, at_owner, routes.keys())
-    yield from _send_corrections(router, corrections)
-
-    order = body.groups if isinstance(body, commands.Locate) else tuple(owners)
-    kept = list((takewhile if body.prefix else filter)(routes.__contains__, order))
-    found = tuple(routes[group] for group in kept)
-    missing = [group for group in order if group not in routes]
-    if isinstance(body, commands.Locate):
-        lines = tuple(
-            absent.get(group) or answers.Missing(group, -1, Reason.NODE_LOST) for group in missing
-        )
-        return Done(answers.Located(found, lines[:1] if body.prefix else lines))
-    listed = tuple(holds[group] for group in kept)
-    reasons = (
-        () if body.prefix else tuple((group, absent.get(group, "Unreachable")) for group in missing)
-    )
-    return Done(
-        merging.MultiCellPins(
-            found, listed[0] if listed else HoldId(0, 0, 0), 0, reasons, listed=listed
-        )
-    )
+def _may_try_other_cell(body: Any, failed: CallFailed) -> bool:
+    # A get, pin or ref may be repeated even if its first attempt may have taken effect. Any hold
+    # from that attempt is released in the background.
+    is_repeatable = failed.definite or isinstance(body, GetGroup | commands.Pin | commands.Ref)
+    return is_repeatable and failed.refusal.reason in TRY_OTHER_CELL_REASONS
 
 
 def _find_responsive_cells(router: Router, needed: Iterable[Cell | None] = ()) -> Plan[list[Cell]]:
@@ -419,10 +276,10 @@ def _plan_status_query(router: Router) -> Plan[CellOutcome]:
 
 
 def _plan_node_request(router: Router, op: AskNode) -> Plan[CellOutcome]:
-    if not any(op.target in cell.addresses for cell in router.cells.values()):
+    if not any(op.target in cell.loop.labels.addresses for cell in router.cells.values()):
         yield from _plan_status_query(router)
     for cell in router.cells.values():
-        if op.target in cell.addresses:
+        if op.target in cell.loop.labels.addresses:
             outcome: CellOutcome = (yield {cell: op})[cell]
             return outcome
     return make_failure("UnknownNode", f"no cell has a node at {op.target}")

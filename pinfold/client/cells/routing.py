@@ -17,7 +17,8 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.client.loop import CallFailed, Loop
+from pinfold.client.cells.member import MemberLoop
+from pinfold.client.loop import CallFailed
 from pinfold.client.shared_memory import LocalReader
 from pinfold.core.ids import GroupId, Key
 from pinfold.settings import ClientSettings
@@ -52,7 +53,7 @@ def assign_routing_hash_to_cell(
 @define(eq=False)
 class Cell:
     name: str
-    loop: Loop
+    loop: MemberLoop
     local_reader: LocalReader
     unresponsive: bool = False
     """Whether a lookup in this cell has timed out.
@@ -60,7 +61,6 @@ class Cell:
     Such a cell is skipped until a background probe succeeds, except by calls that cannot use
     another cell.
     """
-    addresses: set[str] = field(factory=set)
     listed: set[str] = field(factory=set)
     """The directory addresses in the latest cell list."""
     _next_warning_at: float = 0.0
@@ -108,6 +108,17 @@ class Router:
     @property
     def needs_cache_keys(self) -> bool:
         return self.options.route_by in ("model", "layer")
+
+    @property
+    def any_cell(self) -> Cell:
+        """A cell to ask about a group whose cell is unknown, if possible one that responds."""
+        return min(self.cells.values(), key=lambda cell: cell.unresponsive)
+
+    @property
+    def only_cell(self) -> Cell | None:
+        """The cell of a list that has only one."""
+        first, *others = self.cells.values()
+        return None if others else first
 
     def remember_cache_key(self, group: GroupId, key: Key) -> None:
         """Remember the hash of the model or layers in a group's cache key, which determines the

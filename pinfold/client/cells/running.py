@@ -14,12 +14,11 @@ from typing import Any
 
 from pinfold.client.calls import CLIENT_PLACEHOLDER
 from pinfold.client.cells import labels
-from pinfold.client.cells.plans import CellOutcome, Plan, Probe, TimedOp
 from pinfold.client.cells.routing import Cell, Router
+from pinfold.client.cells.steps import CellOutcome, Plan, Probe, TimedOp
 from pinfold.client.loop import clock_ms
 from pinfold.core import commands
-from pinfold.core.client.calls import Ask, Done, Failed, Op
-from pinfold.core.evolve import evolve
+from pinfold.core.client.calls import Ask, Done, Op
 from pinfold.loops.client import (
     CallFailed,
     CallFuture,
@@ -143,7 +142,7 @@ def submit_call_steps_by_cell(
                     else (step, max(min_timeout_ms, call.deadline_ms - now))
                 )
                 batches.setdefault((cell, timeout_ms), []).append(
-                    (call, labels.strip_cell_name_from_ids(op, cell.name, router.home)[0])
+                    (call, labels.LabelStripper(cell.name, router.home).apply(op))
                 )
     for cell, shared in probes.items():
         for groups, listeners in shared:
@@ -157,9 +156,7 @@ def submit_call_steps_by_cell(
             call.sent.append(answer)
             if call.answer._cancel_requested:
                 answer.cancel()
-            answer.add_done_callback(
-                partial(_deliver_outcome, cell, partial(call.on_step_outcome, cell))
-            )
+            answer.add_done_callback(partial(_deliver_outcome, partial(call.on_step_outcome, cell)))
 
 
 def probe_cell(
@@ -192,7 +189,7 @@ def probe_cell(
         wait_ms,
         False,
     )
-    answer.add_done_callback(partial(_deliver_outcome, cell, on_probe_outcome))
+    answer.add_done_callback(partial(_deliver_outcome, on_probe_outcome))
     return answer
 
 
@@ -205,11 +202,6 @@ def _submit_to_cell(cell: Cell, ops: list[Op], timeout_ms: int, closing: bool) -
         return [ended] * len(ops)
 
 
-def _deliver_outcome(cell: Cell, listener: Listener, answer: Future[Any]) -> None:
+def _deliver_outcome(listener: Listener, answer: Future[Any]) -> None:
     error = CancelledError() if answer.cancelled() else answer.exception()
-    if isinstance(error, CallFailed):
-        detail = f"cell {cell.name}: {error.refusal.detail or error.refusal.info.meaning}"
-        error = CallFailed(
-            Failed(evolve(error.refusal, detail=detail), error.definite, error.action)
-        )
-    listener(error or labels.add_cell_name_to_ids(answer.result(), cell.name, cell.addresses))
+    listener(error or answer.result())

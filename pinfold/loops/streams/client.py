@@ -18,7 +18,7 @@ from typing import Any, Final
 from attrs import define, field
 
 from pinfold.core.client import Client
-from pinfold.core.client.calls import CallId, GotGroup, StreamReport
+from pinfold.core.client.calls import CallId, StreamReport
 from pinfold.core.client.state import Exchange
 from pinfold.core.errors import PeerError, Refusal
 from pinfold.core.events import PeerUnreachable
@@ -26,7 +26,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer
 from pinfold.core.requests import Blocks, Read, Write
 from pinfold.loops.callers import Caller
-from pinfold.loops.reads import ReadAttempt, VerifiedPayload
+from pinfold.loops.reads import ReadAttempts
 from pinfold.loops.streams.jobs import StreamJob, Transfer
 from pinfold.transport.base import PolledWire
 from pinfold.transport.channel import KEY_BYTES_MAX, BadFrame
@@ -90,7 +90,7 @@ class ClientStreams:
         """The unfinished jobs, with the tokens of their transfers."""
         self._in_callers: set[StreamJob] = set()
         self._nodes: dict[Peer, _NodeStreams] = {}
-        self._attempts: dict[CallId, ReadAttempt] = {}
+        self._attempts = ReadAttempts()
         self._workers = ThreadPoolExecutor(WORKERS_MAX, "pinfold-stream")
         self._maintenance_s = 0.0
 
@@ -105,13 +105,8 @@ class ClientStreams:
             message = evolve(message, data=tuple(flatten_buffers(message.data)))
             size = sum(map(len, message.data))
         elif route := record.route:  # a read in an `AskNode` has none, and is sent as a message
-            attempt = self._attempts.get(exchange.owner)
+            attempt = self._attempts.start_or_continue(self._machine.state, record)
             size = route.size_bytes * len(message.blocks) // max(1, route.blocks)
-            if attempt is None or attempt.copy != message.copy:
-                buffers = getattr(record.op, "buffers", ())
-                attempt = ReadAttempt(message.copy, route.first_block, buffers)
-                if not record.is_internal:
-                    self._attempts[exchange.owner] = attempt
         if 0 < size <= self._source.limits.frame_bytes_max and _is_serializable(message):
             transfer = self._transfers[exchange.token] = Transfer(
                 exchange.token, exchange.target, exchange.owner, message, size, caller, attempt
@@ -255,7 +250,8 @@ class ClientStreams:
         Return False if the message counts as lost, which the first damaged one does.
         """
         exchange = self._machine.state.exchanges.get(response.token)
-        attempt = exchange and self._attempts.get(exchange.owner)
+        record = self._machine.state.calls.get(exchange.owner) if exchange else None
+        attempt = record and self._attempts.find(record)
         if not (exchange and attempt and response.data) or response.token in self._transfers:
             return True
         requested = exchange.target, attempt.copy, getattr(exchange.message, "blocks", None)
@@ -273,6 +269,7 @@ class ClientStreams:
         """Stop the transfers of calls that end without the state machine."""
         records = self._machine.state.calls
         owners = {*calls, *[records[call].carrier for call in calls if call in records]}
+        owners.update([call for call, record in records.items() if record.origin in calls])
         self._stop_transfers([t.token for t in self._transfers.values() if t.call in owners])
         for call in calls:
             self.end_call(call, None)
@@ -285,10 +282,7 @@ class ClientStreams:
 
     def end_call(self, call: CallId, result: Any) -> None:
         """Forget a call, and mark its result if it is verified."""
-        attempt = self._attempts.pop(call, None)
-        if attempt and isinstance(result, GotGroup):
-            if attempt.verified.keys() >= set(map(id, result.data)):
-                result.data = VerifiedPayload(result.data)
+        self._attempts.end_call(call, result)
 
     def close(self) -> None:
         for job in self._jobs:
@@ -303,7 +297,7 @@ class ClientStreams:
         self._jobs = {}
         self._transfers = {}
         self._queued = []
-        self._attempts = {}
+        self._attempts = ReadAttempts()
 
 
 def _is_serializable(request: Read | Write) -> bool:

@@ -1,0 +1,98 @@
+"""The steps of a batch of requests. The blocking and asyncio connections differ only in waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any, Final, Generic, TypeVar, cast
+
+from pinfold.client.calls import Request, split_by_staged_bytes
+from pinfold.client.loop import clock_ms
+from pinfold.core.client.calls import Failed, GetChunks, GetGroup, GotGroup
+from pinfold.core.client.get import needs_pin
+from pinfold.core.client.state import ClientConfig
+from pinfold.loops.future import CallFailed
+
+T = TypeVar("T")
+LOAD_CHUNKS_MAX: Final = 128
+"""The most chunks in one `GetChunks`, so that a long batch can start gradually (`windows.py`)."""
+
+
+class RequestBatch(Generic[T]):
+    """Requests that share one timeout. `results` ends with a result or `CallFailed` for each.
+
+    `local` has the result of each request that this host's memory has served, and otherwise None.
+    """
+
+    def __init__(self, requests: Sequence[Request[T]], local: Sequence[T | None]) -> None:
+        self.results = cast("list[T | CallFailed]", list(local))
+        positions = [position for position, got in enumerate(local) if got is None]
+        self._remote = [requests[position] for position in positions]
+        self._unanswered = iter(positions)
+
+    def iter_rounds(
+        self, config: ClientConfig, timeout_ms: int
+    ) -> Iterator[tuple[list[Request[Any]], int]]:
+        """Yield the calls to run together, and their timeout. `record` must follow each round."""
+        started_ms = clock_ms()
+        remaining_ms = timeout_ms
+        for requests in split_by_staged_bytes(self._remote):
+            # The rate limit counts the read of each group as a call.
+            yield (requests if config.calls_per_s else _join_reads(requests)), remaining_ms
+            remaining_ms = max(1, started_ms + (timeout_ms or config.timeout_ms) - clock_ms())
+
+    def record(self, calls: Sequence[Request[Any]], outcomes: Sequence[Any]) -> None:
+        for call, outcome in zip(calls, outcomes, strict=True):
+            if not isinstance(call.op, GetChunks):
+                results = [outcome]
+            elif isinstance(outcome, CallFailed):
+                results = [outcome] * len(call.op.groups)
+            else:
+                results = outcome
+            for result in results:
+                self.results[next(self._unanswered)] = result
+
+
+def _join_reads(requests: list[Request[Any]]) -> list[Request[Any]]:
+    """Replace consecutive reads that have the same options with loads."""
+    joined: list[Request[Any]] = []
+    for options, alike in groupby(requests, _get_load_options):
+        reads = list(alike)
+        if options is None or len(reads) == 1:
+            joined += reads
+        else:
+            starts = range(0, len(reads), LOAD_CHUNKS_MAX)
+            joined += [_make_load(reads[start : start + LOAD_CHUNKS_MAX]) for start in starts]
+    return joined
+
+
+def _get_load_options(request: Request[Any]) -> tuple[str, bool] | None:
+    """Return what the reads of one load must share, or None if the request cannot be in a load."""
+    op = request.op
+    if type(op) is not GetGroup or op.blocks or needs_pin(op):
+        return None
+    return op.near, op.cached_route_only
+
+
+def _make_load(reads: list[Request[Any]]) -> Request[list[Any]]:
+    ops = cast("list[GetGroup]", [read.op for read in reads])
+    load = GetChunks(
+        groups=tuple([op.group for op in ops]),
+        near=ops[0].near,
+        buffers=tuple([op.buffers for op in ops]),
+        cached_route_only=ops[0].cached_route_only,
+        hints=tuple([op.hint for op in ops if op.hint is not None]),
+    )
+    return Request(load, partial(_finish_reads, reads), reads_data=True)
+
+
+def _finish_reads(reads: list[Request[Any]], outcomes: Sequence[GotGroup | Failed]) -> list[Any]:
+    results: list[Any] = []
+    for read, outcome in zip(reads, outcomes, strict=True):
+        try:
+            results.append(CallFailed(outcome) if type(outcome) is Failed else read.finish(outcome))
+        except CallFailed as failed:
+            # Drop the traceback, because its frames would keep the caller's buffers alive.
+            results.append(failed.with_traceback(None))
+    return results
