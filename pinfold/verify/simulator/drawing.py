@@ -31,7 +31,14 @@ from pinfold.verify.simulator.model import (
 
 RUN_FIELDS: Final = ("run", "names", "head_of", "knows_runs", "Create.copies")
 """These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
-LINK_FIELDS: Final = ("cut_off", "for_read", "counted", "correction", "Locate.host")
+LINK_FIELDS: Final = (
+    "HaveRead.chunks",
+    "cut_off",
+    "for_read",
+    "counted",
+    "correction",
+    "Locate.host",
+)
 """The client sets these itself, for example after a `LinkReport`."""
 BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
