@@ -35,12 +35,12 @@ from pinfold.client.exiting import flush_at_exit
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
+from pinfold.core.effects import StoreBlocks, Transfer
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.core.events import PeerUnreachable, TierWithdrawn
 from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
-from pinfold.core.requests import Write
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
@@ -150,22 +150,15 @@ class _Host:
 
 
 class _InMemoryTransport(Transport):
-    """An in-memory transport between state machines in one thread, with immediate delivery.
-
-    If `copies` is true, the payload of each write is duplicated. That is needed if a tier may still
-    read the payload after the put has returned and the caller is reusing its buffers.
-    """
+    """An in-memory transport between state machines in one thread, with immediate delivery."""
 
     ready_fds = ()
 
-    def __init__(
-        self, name: Peer, ports: dict[str, _InMemoryTransport], *, copies: bool = False
-    ) -> None:
+    def __init__(self, name: Peer, ports: dict[str, _InMemoryTransport]) -> None:
         self.counters = Counters()
         self.inbox: deque[tuple[Peer, Any]] = deque()
         self._name = name
         self._ports = ports
-        self._copies = copies
         self._unreachable_peers: dict[Peer, None] = {}
         ports[name] = self
 
@@ -174,10 +167,6 @@ class _InMemoryTransport(Transport):
         if port is None:
             self._unreachable_peers[Peer(target)] = None
             return
-        if self._copies and type(message) is Write:
-            message.data = tuple(
-                [block if type(block) is DeviceBuffer else bytes(block) for block in message.data]
-            )
         port.inbox.append((self._name, message))
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
@@ -199,6 +188,19 @@ class _InMemoryTransport(Transport):
         return 0
 
 
+class _CopyingExecutor(ThreadedExecutor):
+    """Copies the payload of each write that must wait for a worker.
+
+    Its put may time out meanwhile, after which the caller can reuse its buffers.
+    """
+
+    def submit(self, work: Transfer) -> None:
+        if isinstance(work, StoreBlocks) and not self._can_run_inline(work.instance):
+            data = [block if type(block) is DeviceBuffer else bytes(block) for block in work.data]
+            work = evolve(work, data=tuple(data))
+        super().submit(work)
+
+
 class _LocalWire(_InMemoryTransport):
     """The client's transport, which runs the directory and node loops while it polls."""
 
@@ -211,7 +213,7 @@ class _LocalWire(_InMemoryTransport):
         hbm: HbmTier | None,
     ) -> None:
         ports: dict[str, _InMemoryTransport] = {}
-        super().__init__(identity, ports, copies=path is not None or settings.node.hbm_bytes > 0)
+        super().__init__(identity, ports)
         self.shared = SharedMappings()
         self.device = (
             None
@@ -299,7 +301,7 @@ class _LocalWire(_InMemoryTransport):
                 assert path is not None
                 tiers[Tier.SSD] = folders[config.name] = self._open_disk(path / "ssd")
             stack.callback(tiers[capacity.tier].close)
-        executor = ThreadedExecutor(
+        executor = _CopyingExecutor(
             tiers, workers=settings.node.workers, limit=settings.node.work_max
         )
         stack.callback(executor.close)
