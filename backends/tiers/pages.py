@@ -9,7 +9,7 @@ import ctypes
 import mmap
 import os
 from collections.abc import Callable
-from threading import get_native_id
+from threading import Event, get_native_id
 from typing import Final
 
 HUGE_PAGE_BYTES: Final = 2**21
@@ -20,8 +20,8 @@ MADV_COLLAPSE: Final = 25
 _MREMAP_TO_ADDRESS: Final = 3
 
 
-def prefault_pages(memory: mmap.mmap, should_stop: Callable[[], bool]) -> None:
-    """Fault in a shared mapping. With an older kernel, pages are faulted in on first use."""
+def prefault_pages(memory: mmap.mmap, should_stop: Callable[[], bool], done: Event) -> None:
+    """Fault in a shared mapping, and set `done`. An older kernel leaves that to the first use."""
     # Low priority is safe: a thread that needs a page sooner faults it in itself.
     os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
     libc = ctypes.CDLL(None)
@@ -42,7 +42,9 @@ def prefault_pages(memory: mmap.mmap, should_stop: Callable[[], bool]) -> None:
                 return
             if libc.mremap(address, 0, size, _MREMAP_TO_ADDRESS, aligned) == aligned:
                 libc.madvise(aligned, size, MADV_COLLAPSE)
-            libc.madvise(address, size, MADV_POPULATE_WRITE)
+            if libc.madvise(address, size, MADV_POPULATE_WRITE):
+                return
+    done.set()
 
 
 def _find_address(memory: mmap.mmap) -> int:

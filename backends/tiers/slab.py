@@ -24,6 +24,7 @@ standard library.
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import mmap
 import os
 import struct
@@ -69,7 +70,10 @@ _BLOCK_CONTINUES: Final = 2**64 - 1
 _PROBES: Final = 16
 """The number of consecutive index positions at which a group can be stored."""
 _PAGE: Final = mmap.PAGESIZE
-_MFD_CLOEXEC: Final = 1
+# Python builds for old systems lack these constants.
+_MEMFD_FLAGS: Final = 1 | 2  # MFD_CLOEXEC, MFD_ALLOW_SEALING
+_F_ADD_SEALS: Final = 1033
+_SEALS: Final = 1 | 2 | 4  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW
 
 Piece = tuple[int, int]
 """A contiguous byte range of the data area, as (start, end)."""
@@ -283,6 +287,8 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
     try:
         os.fchmod(descriptor, 0o600)
         os.ftruncate(descriptor, data_offset + slots * SLOT_BYTES)
+        # Writers get a descriptor, and a truncation would crash every process that maps the slab.
+        fcntl.fcntl(descriptor, _F_ADD_SEALS, _SEALS)
         memory = mmap.mmap(descriptor, 0)
         _HEADER.pack_into(memory, 0, _MAGIC, slots, size, node.encode()[:63])
         return Slab(memory), os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_CLOEXEC)
@@ -297,8 +303,8 @@ def _create_memfd() -> int:
     running system supports it.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("pinfold", os.MFD_CLOEXEC)
-    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold", _MFD_CLOEXEC))
+        return os.memfd_create("pinfold", _MEMFD_FLAGS)
+    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold", _MEMFD_FLAGS))
     if descriptor < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
