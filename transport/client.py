@@ -75,8 +75,8 @@ class ClientWire(Dialer):
         link.is_awaited = False
         if offer is None or link.server_name != link.endpoint:  # a proxy is in between
             return
-        if link.direct is not None and not link.direct.is_tcp:
-            link.streams = StreamAddress(b"\0" + welcome.near.partition(" ")[0].encode(), offer)
+        if link.local_socket is not None:
+            link.streams = StreamAddress(link.local_socket, offer)
         elif offer.port.isdecimal() and (not offer.is_encrypted or find_cipher()):
             address = strip_public_key(link.endpoint)
             port = Resolver.current.choose_direct_sockets(address, "", offer.port)[1]

@@ -27,6 +27,7 @@ from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject,
 from pinfold.transport.interface import Connections
 from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
+from pinfold.transport.local_sockets import describe_own_socket
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
 from pinfold.transport.reactor import ConnectionKey, Reactor
@@ -39,6 +40,10 @@ class Dialer(Reactor):
 
     on_welcome: Callable[[Peer, Peer, Welcome], None] | None = None
     """Called for each `Welcome`, with the dialed address and the server's own name."""
+    dials_aliases = True
+    """Whether a dialed address may differ from the server's own. A directory dials each node at
+    its registered address, so there a difference means that the node has changed its address.
+    """
 
     def __init__(self, name: str, store_id: str, limits: Limits, key: KeyPair | None) -> None:
         super().__init__(name if key is None else key.make_peer_name(name), store_id, limits)
@@ -124,6 +129,10 @@ class Dialer(Reactor):
     def _run_timers(self, now_ms: int) -> None:
         self._assembler.drop_expired_messages(now_ms)
         for link, dealer in list(self._links.values()):
+            if link.is_obsolete:
+                # It would compete for its routing ID with the link to the new address.
+                self.disconnect(link.endpoint)
+                continue
             state = link.detect_timeout(now_ms)
             if state is not None:
                 self._fail_link(link, dealer, state)
@@ -291,7 +300,7 @@ class Dialer(Reactor):
         )
         routing_id = self._derive_routing_id(link.endpoint)
         frame_bytes_max = self.limits.frame_bytes_max
-        pipe = connect_unix(name, routing_id, frame_bytes_max) if name else None
+        pipe = self._connect_local_socket(link, name, routing_id) if name else None
         if pipe is None and port and not link.is_tcp_blocked:
             pipe = connect_tcp(dealer.host, port, routing_id, frame_bytes_max)
         if pipe is not None:
@@ -299,6 +308,14 @@ class Dialer(Reactor):
             link.direct_since_ms = self._now_ms
             self._selector.register(pipe.fd, lambda: self._read_direct_socket(link, dealer, pipe))
             self._selector.set_write_interest(pipe.fd, pipe.is_full)
+
+    def _connect_local_socket(self, link: Link, name: str, routing_id: bytes) -> Pipe | None:
+        # A server of release 0.5 does not describe its socket, so only this user may own that.
+        for target in link.offered_sockets or [describe_own_socket(name.lstrip("/"))]:
+            if pipe := connect_unix(target, routing_id, self.limits.frame_bytes_max):
+                link.local_socket = target
+                return pipe
+        return None
 
     def _fall_back_to_zmq(self, link: Link, dealer: Dealer) -> None:
         """Fall back to ZeroMQ after the direct socket failed to connect. No data was sent on it."""
@@ -311,6 +328,7 @@ class Dialer(Reactor):
             self._selector.unregister(link.direct.fd)
             link.direct.close()
             link.direct = None
+            link.local_socket = None
             self.shared = SharedMappings(
                 {
                     endpoint: memory
@@ -381,6 +399,9 @@ class Dialer(Reactor):
             if message.standby:
                 self._fail_link(link, dealer, LinkState.SILENT)
             elif link.on_welcome(message.nonce, self._now_ms):
+                link.offered_sockets = message.local_sockets
+                if link.server_name == link.endpoint or not self.dials_aliases:
+                    link.is_obsolete = envelope.source != link.endpoint
                 # If the server's own name differs from the address that was dialed, a proxy or
                 # tunnel is in between, so do not try a direct socket.
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:

@@ -1,22 +1,21 @@
 """Direct Unix and TCP sockets, which bypass ZeroMQ after the handshake.
 
 ZeroMQ passes each message through an I/O thread on both sides, which costs more than sending a
-small message. A server therefore advertises a Unix socket in its `Welcome`. A peer that can connect
-to this socket is on the same host. The peer identifies itself with the secret routing ID of its
+small message. A server therefore advertises a Unix socket in its `Welcome`. A peer on the same
+host checks its owner (`local_sockets.py`). It identifies itself with the secret routing ID of its
 ZeroMQ connection, and all further traffic uses the direct socket, with the same frames in the same
 order. A peer on another host cannot reach the socket. A peer that uses another address than the
 server's own (a proxy or tunnel) does not try.
 
     server: listen_unix(), unix_socket_name(), accept() -> Pipe
-    client: connect_unix(name, routing_id) -> Pipe, whose first frame is the routing ID
+    client: connect_unix(target, routing_id) -> Pipe, whose first frame is the routing ID
 
 Peers on other hosts do the same over TCP, at a port that the server advertises (`listen_tcp`),
 unless all traffic must be encrypted. A peer that cannot reach the port, for example because of a
 firewall, keeps using ZeroMQ. If the path fails later, the peer falls back to ZeroMQ after a new
 handshake.
 
-A server can also share memory, read-only, with processes of the same user on its host
-(`Pipe.share_memory`).
+A server can also share memory, read-only, with processes on its host (`Pipe.share_memory`).
 """
 
 from __future__ import annotations
@@ -24,13 +23,14 @@ from __future__ import annotations
 import mmap
 import os
 import socket
-import struct
 from contextlib import suppress
 from typing import Any, Final
 
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
+from pinfold.transport.envelope import LocalSocket
+from pinfold.transport.local_sockets import connect_to_owner
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
 from pinfold.transport.released import REGIONS_MAX
 
@@ -63,21 +63,18 @@ def listen_unix() -> socket.socket:
     return listener
 
 
-def listen_tcp(address: str) -> socket.socket | None:
-    """Listen on a free TCP port of the host in a server's `tcp://HOST:PORT` address.
+def listen_tcp(address: str, port: int) -> socket.socket:
+    """Listen on another port of the host in a server's `tcp://HOST:PORT` address.
 
-    Return None if that is impossible. Peers on other hosts then use only ZeroMQ.
+    Port 0 selects a free one. Raises OSError.
     """
     scheme, _, host_port = address.partition("://")
     if scheme != "tcp":
-        return None
-    try:
-        host = host_port.rpartition(":")[0].strip("[]")
-        listener = socket.create_server(
-            (host, 0), family=_address_family(host), backlog=128, dualstack_ipv6=host == "::"
-        )
-    except OSError:
-        return None
+        raise OSError(f"{address} is not a TCP address")
+    host = host_port.rpartition(":")[0].strip("[]")
+    listener = socket.create_server(
+        (host, port), family=_address_family(host), backlog=128, dualstack_ipv6=host == "::"
+    )
     listener.setblocking(False)
     return listener
 
@@ -90,10 +87,10 @@ def unix_socket_name(listener: socket.socket) -> str:
     return bytes(listener.getsockname())[1:].decode()
 
 
-def connect_unix(name: str, routing_id: bytes, frame_bytes_max: int) -> Pipe | None:
+def connect_unix(target: LocalSocket, routing_id: bytes, frame_bytes_max: int) -> Pipe | None:
     """Connect to a server's Unix socket.
 
-    Return None if no server on this host listens under `name`, if its accept queue is full, or if
+    Return None if that server does not listen on this host, if its accept queue is full, or if
     this process has no file descriptor left.
     """
     try:
@@ -101,7 +98,7 @@ def connect_unix(name: str, routing_id: bytes, frame_bytes_max: int) -> Pipe | N
     except OSError:
         return None
     try:
-        sock.connect(b"\0" + name.encode())
+        connect_to_owner(sock, target)
     except OSError:
         sock.close()
         return None
@@ -136,10 +133,6 @@ def drop_leading_bytes(parts: list[Any], count: int) -> None:
         parts[0] = memoryview(parts[0])[count:]
 
 
-_CREDENTIALS: Final = struct.Struct("3i")
-"""Layout of `SO_PEERCRED`: the peer's process ID, user ID and group ID."""
-
-
 def configure_socket(sock: socket.socket) -> None:
     if sock.family == socket.AF_UNIX:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
@@ -160,12 +153,6 @@ def is_host_unresponsive(sock: socket.socket) -> bool:
     except OSError:  # the socket is closed, or not a TCP socket
         return False
     return max(retransmits, probes) >= _RETRANSMITS_MAX
-
-
-def is_same_user(sock: socket.socket) -> bool:
-    """Return whether the peer of a socket runs on this host, as this process's user."""
-    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return sock.family == socket.AF_UNIX and _CREDENTIALS.unpack(credentials)[1] == os.geteuid()
 
 
 class Pipe:
@@ -250,15 +237,14 @@ class Pipe:
         return True
 
     def share_memory(self, descriptor: int) -> None:
-        """Let the peer read the memory behind `descriptor`, if the peer runs as the same user.
+        """Let the peer read the memory behind `descriptor`.
 
         Call this before sending anything else.
         """
-        if is_same_user(self.socket):
-            # If sharing fails, the peer requests data with ordinary read messages instead.
-            with suppress(OSError):
-                socket.send_fds(self.socket, [_EMPTY_FRAME], [descriptor])
-                self._shares_memory = True
+        # If sharing fails, the peer requests data with ordinary read messages instead.
+        with suppress(OSError):
+            socket.send_fds(self.socket, [_EMPTY_FRAME], [descriptor])
+            self._shares_memory = True
 
     def _finish_sending_frame(self) -> bool:
         """Continue sending the last frame, and return whether it has been sent completely."""

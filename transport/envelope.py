@@ -64,6 +64,23 @@ class StreamOffer:
 
 
 @define
+class LocalSocket:
+    """A server's Unix socket, with the facts that authenticate it (`local_sockets.py`)."""
+
+    name: str
+    """The absolute path of a socket file, or an abstract name."""
+    host: str
+    inode: str
+    """The device and inode of the file, or of the abstract name's network namespace."""
+    user: int
+    user_namespace: str
+
+    @property
+    def is_file(self) -> bool:
+        return self.name.startswith("/")
+
+
+@define
 class Welcome:
     """The handshake response that accepts the identity in the `Hello` with this nonce.
 
@@ -80,6 +97,8 @@ class Welcome:
     standby: str = added_field("")
     """From a standby: who leads, or why no directory does. `nonce` is then empty."""
     streams: StreamOffer | None = added_field(None)
+    local_sockets: tuple[LocalSocket, ...] = added_field(())
+    """The server's Unix sockets, the preferred one first. Release 0.5 sends only `near`."""
 
 
 @define

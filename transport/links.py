@@ -20,7 +20,7 @@ from typing import Final
 from pinfold.core.ids import Peer
 from pinfold.transport.base import IdentityTaken, Limits
 from pinfold.transport.direct import Pipe
-from pinfold.transport.envelope import Hello, Reject
+from pinfold.transport.envelope import Hello, LocalSocket, Reject
 from pinfold.transport.queues import Outbox, QueuedTotal
 from pinfold.transport.resolver import DnsLookup
 from pinfold.transport.streams import StreamAddress
@@ -46,12 +46,17 @@ class Link:
         self.endpoint = endpoint
         # The name that the server reports for itself. `endpoint` may be an alias of this name.
         self.server_name = ""
+        self.is_obsolete = False
+        """Whether the server has changed its address, although `endpoint` still reaches it."""
         self.state = LinkState.CONNECTING
         self.outbox = Outbox(limits, total)
         self.last_used_ms = now_ms
         self.lookup: DnsLookup | None = None
         self.direct: Pipe | None = None
         """The direct socket, or None. While it exists, ZeroMQ carries only handshakes."""
+        self.offered_sockets: tuple[LocalSocket, ...] = ()
+        self.local_socket: LocalSocket | None = None
+        """The Unix socket to which `direct` is connected, or None."""
         self.direct_since_ms = 0
         self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""

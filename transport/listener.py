@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from socket import create_server, socket
 from typing import Any, Final
 
@@ -21,6 +23,7 @@ from pinfold.transport.base import (
     WrongVersion,
     is_endpoint,
 )
+from pinfold.transport.channel import find_cipher
 from pinfold.transport.codec import encode_message
 from pinfold.transport.dialer import Dialer
 from pinfold.transport.direct import Pipe, listen_tcp, listen_unix, unix_socket_name
@@ -40,6 +43,7 @@ from pinfold.transport.envelope import (
 )
 from pinfold.transport.keys import Allowlist, KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import LinkState
+from pinfold.transport.local_sockets import SocketFile, describe_own_socket, read_peer_user
 from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import (
     PART_HEADER_BYTES,
@@ -99,6 +103,8 @@ class Listener(Dialer):
             raise CannotBind(
                 f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT"
             )
+        if advertise.endswith(":0"):
+            advertise = advertise.removesuffix("0") + self._router.address.rpartition(":")[2]
         super().__init__(advertise or self._router.address, store_id, limits, key)
         self.address = Peer(self.name)
         self._inbound = InboundTable(limits, self._queued_total)
@@ -117,26 +123,66 @@ class Listener(Dialer):
             self._selector.close()
             self._close_post_queue()
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
-        self._direct_offer = unix_socket_name(self._unix_listener)
+        self._abstract_socket = describe_own_socket(unix_socket_name(self._unix_listener))
+        self._socket_file: SocketFile | None = None
+        self._is_socket_file_paused = False
         self._tcp_listener: socket | None = None
         self._closed_listeners: dict[socket, Any] = {}
         """The direct sockets that were closed at a resource limit, with their addresses."""
         self._direct_port = ""
         self._is_encrypted = key is not None and not plain
         if not self._is_encrypted:
-            self._listen_on_direct_port()
-            self._direct_offer = f"{self._direct_offer} {self._direct_port}".strip()
+            self._listen_on_free_port()
         self._unidentified: dict[int, tuple[Pipe, int]] = {}
         """Direct sockets whose peer has not identified itself yet, with their accept times."""
         self._selector.register(
             self._unix_listener.fileno(), lambda: self._accept_direct_socket(self._unix_listener)
         )
 
-    def _listen_on_direct_port(self) -> None:
-        listener = self._tcp_listener = listen_tcp(strip_public_key(self._router.address))
-        if listener is not None:
-            self._direct_port = str(listener.getsockname()[1])
-            self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
+    def listen_on_direct_port(self, port: int, advertised_port: int = 0) -> None:
+        """Move the direct TCP socket to `port`, before the first poll. Raises OSError.
+
+        Peers connect to `advertised_port`, unless it is 0.
+        """
+        listener = listen_tcp(strip_public_key(self._router.address), port)
+        if self._tcp_listener is not None:
+            self._selector.unregister(self._tcp_listener.fileno())
+            self._tcp_listener.close()
+        self._tcp_listener = listener
+        if not self._is_encrypted or find_cipher():
+            self._direct_port = str(advertised_port or listener.getsockname()[1])
+        self._watch_listener(listener)
+
+    def _listen_on_free_port(self) -> None:
+        with suppress(OSError):  # peers on other hosts then use only ZeroMQ
+            self.listen_on_direct_port(0)
+
+    def listen_in_folder(self, folder: Path) -> None:
+        """Also listen on a socket file, for peers in other containers. Raises OSError."""
+        self._socket_file = SocketFile(folder)
+        self._watch_listener(self._socket_file.listener)
+
+    def _watch_listener(self, listener: socket) -> None:
+        self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
+
+    def _offer_direct_sockets(self, welcome: Welcome) -> None:
+        if self._unix_listener not in self._closed_listeners:  # or its name is free for others
+            welcome.near = self._abstract_socket.name
+            welcome.local_sockets = (self._abstract_socket,)
+        if self._socket_file is not None and not self._is_socket_file_paused:
+            welcome.local_sockets = (self._socket_file.description, *welcome.local_sockets)
+        if self._direct_port and not self._is_encrypted:
+            welcome.near += f" {self._direct_port}"
+
+    def _may_map_memory(self, peer: str, pipe: Pipe) -> bool:
+        """Return whether a peer gets descriptors of the shared memory on this socket.
+
+        Another user needs both an access key and the socket file, which an operator mounts for it.
+        """
+        if self._memory < 0 or pipe.is_tcp or not self._can_read(peer):
+            return False
+        is_file = isinstance(pipe.socket.getsockname(), str)  # an abstract name is bytes
+        return (is_file and self._key is not None) or read_peer_user(pipe.socket) == os.geteuid()
 
     def announce_directories(self, addresses: tuple[Peer, ...]) -> None:
         """Send the addresses of the leader and its standbys to all present and future peers."""
@@ -205,6 +251,8 @@ class Listener(Dialer):
             if pipe is not None:
                 pipe.close()
         self._unix_listener.close()
+        if self._socket_file is not None:
+            self._socket_file.close()
         if self._tcp_listener is not None:
             self._tcp_listener.close()
         self._router.close()
@@ -309,6 +357,9 @@ class Listener(Dialer):
                 f"this server cannot accept more connections: {reason}",
             )
         if not reason:
+            if self._socket_file is not None and self._is_socket_file_paused:
+                self._is_socket_file_paused = False
+                self._watch_listener(self._socket_file.listener)
             for closed in list(self._closed_listeners):
                 with suppress(OSError):
                     self._reopen_listener(closed)
@@ -323,7 +374,7 @@ class Listener(Dialer):
         address = self._closed_listeners[closed]
         listener = create_server(address, family=closed.family, dualstack_ipv6=address[0] == "::")
         listener.setblocking(False)
-        self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
+        self._watch_listener(listener)
         del self._closed_listeners[closed]
         if closed is self._unix_listener:
             self._unix_listener = listener
@@ -343,9 +394,12 @@ class Listener(Dialer):
                 CannotConnect.__name__,
                 f"the direct socket failed; same-host peers now use ZeroMQ: {error}",
             )
-            self._closed_listeners[listener] = listener.getsockname()
             self._selector.unregister(listener.fileno())
-            listener.close()
+            if self._socket_file is not None and listener is self._socket_file.listener:
+                self._is_socket_file_paused = True  # connected peers would reject a new file
+            else:
+                self._closed_listeners[listener] = listener.getsockname()
+                listener.close()
             return
         pipe = Pipe(sock, len(self._routing_secret))
         pipe.socket.setblocking(False)
@@ -369,7 +423,7 @@ class Listener(Dialer):
             return
         del self._unidentified[pipe.fd]
         pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_HEADER_BYTES
-        if self._memory >= 0 and self._can_read(inbound.identity):
+        if self._may_map_memory(inbound.identity, pipe):
             pipe.share_memory(self._memory)
         inbound.direct = pipe
         pipe.owns_payloads = True
@@ -447,7 +501,7 @@ class Listener(Dialer):
             inbound is None or inbound.identity != source or is_handshake
         ) and not self._on_handshake(connection, envelope):
             return None
-        if not is_endpoint(source) or source in self._links:
+        if not is_endpoint(source) or source in self._links or not self.dials_aliases:
             return source
         # If this process has also connected to the sending server, report the sender under the
         # address that was dialed. That address may differ from the name that the server gives
@@ -496,7 +550,8 @@ class Listener(Dialer):
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
             nonce = "" if self.standby else nonce
-            welcome = Welcome(nonce, self._direct_offer, False, self._directories, self.standby)
+            welcome = Welcome(nonce, directories=self._directories, standby=self.standby)
+            self._offer_direct_sockets(welcome)
             welcome.streams = self._make_stream_offer(inbound) if inbound else None
             self._send_control_message(routing_id, welcome)
             return False

@@ -11,7 +11,7 @@ from pinfold.core.ids import Peer
 from pinfold.core.requests import Read
 from pinfold.transport.base import BadBytes
 from pinfold.transport.channel import find_cipher
-from pinfold.transport.direct import Pipe, is_same_user
+from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import Envelope, StreamOffer, WriteRun
 from pinfold.transport.interface import StreamAcceptor
 from pinfold.transport.listener import Listener
@@ -53,8 +53,8 @@ class ServerWire(Listener):
     def offer_streams(self, streams: StreamAcceptor) -> None:
         """Offer streams to clients, and pass those that they open to `streams`."""
         self._streams = streams
-        if self._is_encrypted and find_cipher():
-            self._listen_on_direct_port()
+        if self._is_encrypted and find_cipher() and self._tcp_listener is None:
+            self._listen_on_free_port()
 
     def report_problem(self, peer: str, error: PeerError) -> None:
         self._record_problem(peer, type(error).__name__, str(error))
@@ -76,7 +76,7 @@ class ServerWire(Listener):
                 self._selector.unregister(pipe.fd)
                 sock = pipe.socket
                 client = Peer(inbound.identity)
-                may_map = self._memory >= 0 and self._can_read(client) and is_same_user(sock)
+                may_map = self._may_map_memory(client, pipe)
                 self._streams.accept(sock, client, inbound.streams, nonce, may_map)
                 return True
         return False

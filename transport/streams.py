@@ -34,7 +34,8 @@ from pinfold.packing import Dialect, Packer
 from pinfold.transport.base import LIMITS, BadBytes, Oversize
 from pinfold.transport.channel import Channel
 from pinfold.transport.direct import configure_socket
-from pinfold.transport.envelope import RunItem, StreamOffer
+from pinfold.transport.envelope import LocalSocket, RunItem, StreamOffer
+from pinfold.transport.local_sockets import connect_to_owner
 
 T = TypeVar("T")
 TICKET_BYTES = NONCE_BYTES = 16
@@ -84,9 +85,9 @@ _PACKERS: Final[dict[type, Packer]] = {
 
 @define(frozen=True)
 class StreamAddress:
-    """Where a client opens streams: the name of a Unix socket, or a host and a port."""
+    """Where a client opens streams: a Unix socket, or a host and a port."""
 
-    socket_address: bytes | tuple[str, int]
+    socket_address: LocalSocket | tuple[str, int]
     offer: StreamOffer
 
 
@@ -189,7 +190,10 @@ def connect_stream(address: StreamAddress, timeout_s: float) -> Stream:
         sock = socket.socket(socket.AF_UNIX)
     try:
         sock.settimeout(timeout_s)
-        sock.connect(target)
+        if isinstance(target, tuple):
+            sock.connect(target)
+        else:
+            connect_to_owner(sock, target)
         configure_socket(sock)
         return Stream(sock, CLIENT_STALL_S)
     except OSError:

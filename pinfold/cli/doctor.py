@@ -28,6 +28,7 @@ from pinfold.cli.backups import open_lmdb_store
 from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
 from pinfold.cli.host_roles import HostRoles, infer_host_roles, read_role
+from pinfold.core.answers import NodeLine
 from pinfold.core.commands import Status
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
@@ -581,7 +582,21 @@ def _diagnose_cluster(
                 "the firewall and node.advertise"
             )
             findings.append(Finding("node", FAIL, problem_message))
+        elif line.alive:
+            findings += _diagnose_streams(line, settings, 2 * timeout_ms)
     return findings
+
+
+def _diagnose_streams(node: NodeLine, settings: Settings, timeout_ms: int) -> list[Finding]:
+    from pinfold.processes.probe import describe_stream_failure
+
+    problem = describe_stream_failure(node.address, timeout_ms, load_client_key(settings.keys.file))
+    if not problem:
+        return []
+    # The cluster still works, so only a port that the operator has chosen makes this a failure.
+    verdict = FAIL if settings.node.stream_port else WARN
+    message = f"no streams to {node.node}, so remote transfers are slow: {problem}"
+    return [Finding("streams", verdict, message)]
 
 
 def _diagnose_directory_ports(settings: Settings, running: set[str]) -> list[Finding]:

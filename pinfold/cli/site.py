@@ -12,6 +12,7 @@ from pinfold.cli.allowlists import is_site_folder, publish_new_keys, warn_about_
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.serve import STORE_OPTION
 from pinfold.loops.roles import ADMIN, ANY_NODE, parse_role
+from pinfold.processes.site import choose_stream_port
 from pinfold.processes.site_limits import (
     LIMITS_NAME,
     fetch_cell_limits,
@@ -41,6 +42,7 @@ from pinfold.settings.site import (
     CELL,
     CELLS_NAME,
     SITE_ORIGIN,
+    SOCKETS_NAME,
     depends_on_cell,
     map_nodes_to_cells,
 )
@@ -69,6 +71,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     add cells, nodes or tenants, to change settings, or to replace a key file that you removed.
 
     A new site with one tenant dedicates the nodes' DRAM to it, so its engines use shared memory.
+    An engine in a container mounts FOLDER/sockets for that.
     """
     file = folder / CONFIG_NAME
     is_new = not file.exists()
@@ -112,6 +115,9 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     allowed = read_allowlist(folder / ALLOWLIST_NAME).values()
     if is_new and len(names := list_tenants(allowed)) == 1 and config.settings.node.share:
         values.setdefault("node.tenant", names[0])
+        values.setdefault("node.socket_folder", SOCKETS_NAME)
+    if is_new and (stream_port := choose_stream_port(config.settings.node.bind, cells)):
+        values.setdefault("node.stream_port", stream_port)
     public = read_key(key_file_path(folder, DIRECTORY)).pair.public
     for name, addresses in cells.items():
         # Keep a previous key until `keys remove`, because directories may still use it.

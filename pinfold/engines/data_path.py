@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import struct
 from contextlib import suppress
 from threading import Thread
 from typing import Final
@@ -18,6 +17,7 @@ from pinfold.core.answers import NodeLine
 from pinfold.core.ids import Tier
 from pinfold.loops.client import CallFailed, ConnectionEnded
 from pinfold.transport.keys import public_key_of
+from pinfold.transport.local_sockets import read_peer_user
 
 PROBE_MS: Final = 1_000
 RETRY_S: Final = 5.0
@@ -25,7 +25,7 @@ NO_STREAMS: Final = (
     ". It is slow without streams, which need a current node, no proxy, and for encryption "
     "cryptography 47 or later on both hosts"
 )
-_CREDENTIALS: Final = struct.Struct("iII")
+MOUNT_FOLDER: Final = "mount its node.socket_folder here at the same path"
 
 
 @define(frozen=True)
@@ -71,7 +71,7 @@ def describe_data_path(cache: Connection) -> tuple[int, str] | None:
     if remote:
         return logging.WARNING, (
             f"no node responds on this host, so every load uses {remote.description}. For shared "
-            "memory, run a node in this network namespace, as the same user"
+            f"memory, run a node on this host. In a container, also {MOUNT_FOLDER}"
         )
     return None
 
@@ -116,12 +116,13 @@ def _describe_tcp(has_keys: bool, *, is_direct: bool) -> str:
 
 
 def _explain_unshared_memory(unix: socket.socket, has_keys: bool, has_dram: bool) -> str:
-    credentials = unix.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, user, _ = _CREDENTIALS.unpack(credentials)
+    user = read_peer_user(unix)
+    is_file = isinstance(unix.getpeername(), str)  # an abstract name is bytes
     if not has_dram:
         return "has no DRAM tier: set node.dram"
-    if user != os.geteuid():
-        return f"runs as user {user} and this engine as user {os.geteuid()}: use the same user"
+    if user != os.geteuid() and not (has_keys and is_file):
+        remedy = f"use the same user, or {MOUNT_FOLDER}" if has_keys else "use the same user"
+        return f"runs as user {user} and this engine as user {os.geteuid()}: {remedy}"
     if has_keys:
         return (
             "does not share its DRAM with this access key: set node.tenant to the key's tenant, "

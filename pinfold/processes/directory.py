@@ -202,7 +202,7 @@ class DirectoryProcess:
     def _make_zmq_transport(self, store_id: str) -> ServerWire:
         directory_settings = self.settings.directory
         plain = self.settings.keys.plain
-        return ServerWire(
+        wire = ServerWire(
             directory_settings.bind,
             advertise=directory_settings.advertise,
             store_id=store_id,
@@ -211,6 +211,8 @@ class DirectoryProcess:
             plain=plain,
             limits=make_transport_limits(directory_settings),
         )
+        wire.dials_aliases = False
+        return wire
 
     def _announce_ready(self, wire: ServerWire, loop: DirectoryLoop, metrics_url: str) -> None:
         state = loop.machine.state

@@ -6,16 +6,19 @@ import os
 import random
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from pinfold.core import answers, commands, requests
-from pinfold.core.errors import WorldError
+from pinfold.core.errors import PeerError, WorldError
 from pinfold.core.ids import Peer
 from pinfold.loops.leader import LeaderWire
 from pinfold.processes.serving import clock_ms
+from pinfold.transport.channel import find_cipher
+from pinfold.transport.envelope import StreamOffer, Welcome
 from pinfold.transport.keys import KeyPair, make_client_identity, strip_public_key
+from pinfold.transport.streams import CLIENT_STALL_S, Stream
 from pinfold.transport.zmq import ClientWire
 
 RESEND_MS: Final = 200
@@ -94,6 +97,48 @@ def fetch_node_status(
 ) -> requests.NodeStatus:
     """Return a node's status report. Raises NoAnswer."""
     return _query_with_retries(endpoint, requests.NodeStat, requests.NodeStatus, timeout_ms, key)
+
+
+def describe_stream_failure(node: str, timeout_ms: int, key: KeyPair | None = None) -> str:
+    """Return why this host cannot open a stream at a node's TCP port, or "".
+
+    An open port proves too little, because a mapping may lead to another service.
+    """
+    welcomes: list[Welcome] = []
+    deadline_ms = clock_ms() + timeout_ms
+    with ClientWire(make_client_identity(f"probe-{os.urandom(8).hex()}", key), key=key) as wire:
+        wire.on_welcome = lambda _dialed, _name, welcome: welcomes.append(welcome)
+        while wire.is_connecting(Peer(node)) and clock_ms() < deadline_ms:
+            wire.poll(RESEND_MS)
+        if not welcomes:
+            return "the node does not complete a handshake"
+        offer = welcomes[-1].streams
+        if offer is None or not node.startswith("tcp://"):
+            return ""  # a release without streams, or a node without a network
+        if not offer.port.isdecimal() or (offer.is_encrypted and not find_cipher()):
+            return "encrypted streams need the package cryptography on both hosts"
+        host = strip_public_key(node).removeprefix("tcp://").rpartition(":")[0].strip("[]")
+        try:
+            _open_stream(host, offer, timeout_ms)
+        except (OSError, PeerError) as error:
+            return (
+                f"port {offer.port}: {error}. Check the firewall, node.stream_port and "
+                "node.advertise_stream_port"
+            )
+    return ""
+
+
+def _open_stream(host: str, offer: StreamOffer, timeout_ms: int) -> None:
+    deadline_ms = clock_ms() + timeout_ms
+
+    def check_deadline() -> None:
+        if clock_ms() >= deadline_ms:
+            raise TimeoutError("it is open, but the node does not respond there")
+
+    sock = socket.create_connection((host, int(offer.port)), timeout_ms / 1_000)
+    with closing(Stream(sock, CLIENT_STALL_S)) as stream:
+        stream.on_stall = check_deadline
+        stream.authenticate_to_node(offer)
 
 
 PORT_LOW: Final = 15_000

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from pinfold.loops.roles import ANY_NODE
+from pinfold.processes.serving import is_reachable_from_other_hosts
+from pinfold.settings.addresses import PORT_MAX
 from pinfold.settings.cells import Cells
 from pinfold.settings.keys import key_file_path
 from pinfold.settings.site import map_nodes_to_cells
@@ -15,6 +18,7 @@ from pinfold.settings.sources import Config, ConfigError
 from pinfold.transport.keys import DIRECTORY, strip_public_key
 
 WILDCARDS = ("*", "0.0.0.0", "[::]")
+STREAM_PORT = 7402
 
 
 def _split_address(address: str) -> tuple[str, str]:
@@ -40,6 +44,40 @@ def _find_source_address(address: str, *, local_only: bool = False) -> str:
 
 def is_on_this_host(address: str) -> bool:
     return bool(_find_source_address(address, local_only=True))
+
+
+def is_on_another_host(address: str) -> bool:
+    """Return whether `address` is known to be remote. An unresolvable name is not."""
+    return bool(_find_source_address(address)) and not is_on_this_host(address)
+
+
+def choose_stream_port(bind: str, cells: Cells) -> int:
+    """Return the stream port of a new site, or 0 for free ports on loopback."""
+    directories = [each for addresses in cells.values() for each in addresses]
+    if not bind.startswith("tcp://"):
+        return 0
+    main_port = int(_split_address(bind)[1])
+    if not main_port and not any(map(is_reachable_from_other_hosts, directories)):
+        return 0
+    taken = {_split_address(each)[1] for each in directories}
+    ports = range(main_port + 1 if main_port else STREAM_PORT, PORT_MAX + 1)
+    return next((port for port in ports if str(port) not in taken), 0)
+
+
+def _find_own_host(directories: Sequence[str]) -> str:
+    """Return the IP address or name at which a cell's other hosts reach this one, or ""."""
+    name = loopback = ""
+    for address in directories:
+        source = _find_source_address(address)
+        if not source:
+            continue
+        if is_reachable_from_other_hosts(f"tcp://{source}:0"):
+            return source
+        loopback = loopback or source
+        if is_reachable_from_other_hosts(address):
+            # Debian maps a host's own name to 127.0.1.1. Other hosts resolve it properly.
+            name, _ = _split_address(address)
+    return name or loopback
 
 
 def _choose_bind(address: str) -> str:
@@ -108,8 +146,9 @@ def derive_node_settings(config: Config, cells: Cells) -> tuple[str, dict[str, s
     if node.advertise:
         return cell, defaults | {"node.bind": _choose_bind(node.advertise)}
     if config.origins["node.bind"] == "default" or host in WILDCARDS:
-        source = next(filter(None, map(_find_source_address, cells[cell])), "")
-        if not source:
+        own_host = _find_own_host(cells[cell])
+        if not own_host:
             raise ConfigError(f"no route to the directories of cell {cell}: pass --advertise")
-        defaults["node.advertise" if host in WILDCARDS else "node.bind"] = f"{source}:{port}"
+        defaults["node.advertise"] = f"tcp://{own_host}:{port}"
+        defaults["node.bind"] = _choose_bind(defaults["node.advertise"])
     return cell, defaults

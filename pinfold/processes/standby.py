@@ -253,6 +253,7 @@ class ElectedDirectory:
             store,
             self._open_server_transport(ServerWire, store.identity.store_id, allowlist) as wire,
         ):
+            wire.dials_aliases = False
             wire.is_restored = is_restored_term(store.term)
             loop = DirectoryLoop(
                 settings.directory_config(),

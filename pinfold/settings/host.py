@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 from functools import cache
-from pathlib import Path
+
+from pinfold.transport.local_sockets import read_host_id
 
 
 @cache
@@ -13,7 +14,4 @@ def read_short_kernel_boot_id() -> str:
 
     Containers on one host share the boot ID, although their host names differ.
     """
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
-    except OSError:
-        return socket.gethostname()
+    return read_host_id()[:8] or socket.gethostname()

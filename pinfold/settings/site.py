@@ -11,6 +11,7 @@ CELL: Final = "{cell}"
 """A placeholder for `site.cell` in the etcd prefix and in data paths."""
 CELL_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
 CELLS_NAME: Final = "cells"
+SOCKETS_NAME: Final = "sockets"
 SITE_ORIGIN: Final = "site.folder"
 """The origin of the defaults that a site's folder supplies."""
 

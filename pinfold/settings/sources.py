@@ -465,6 +465,8 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
             f"{origins['site.cell']}: site.cell must be up to 63 letters, digits, '-' and '_', not "
             f"{cell[:80]!r}"
         )
+    if values["node.advertise_stream_port"] and not values["node.stream_port"]:
+        raise ConfigError("node.advertise_stream_port needs a fixed port: set node.stream_port")
     if not values["node.dram"] and not values["node.ssd"]:
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
