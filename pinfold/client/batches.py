@@ -89,10 +89,15 @@ def _make_load(reads: list[Request[Any]]) -> Request[list[Any]]:
 
 def _finish_reads(reads: list[Request[Any]], outcomes: Sequence[GotGroup | Failed]) -> list[Any]:
     results: list[Any] = []
+    misfits: list[ValueError] = []
     for read, outcome in zip(reads, outcomes, strict=True):
         try:
             results.append(CallFailed(outcome) if type(outcome) is Failed else read.finish(outcome))
         except CallFailed as failed:
             # Drop the traceback, because its frames would keep the caller's buffers alive.
             results.append(failed.with_traceback(None))
+        except ValueError as misfit:  # a buffer of the wrong size leaves the others to be filled
+            misfits.append(misfit.with_traceback(None))
+    if misfits:
+        raise misfits.pop(0)
     return results
