@@ -22,6 +22,7 @@ WAIT_DESCRIPTIONS: Final = {
     "write": "the node to acknowledge the data",
     "end": "the node to verify the written data",
     "join": "another write of the same group to finish",
+    "reserve": "another write of the same group to end",
     "await": "the directory to report that the group is ready to read",
     "await copies": "earlier puts to finish creating their replicas",
     "replicate": "the group's replicas to be created",
@@ -110,11 +111,6 @@ class CallFuture(InterruptibleFuture[Any]):
         with self._lock:
             self._has_ended = True
             return not self._cancel_requested
-
-    def confirm_cancel(self) -> None:
-        """Complete the cancellation that `cancel` requested."""
-        super().cancel()
-        self.set_running_or_notify_cancel()
 
     def take_unclaimed_result(self) -> Done | None:
         """Take the call's result, so that no caller can get it any more.

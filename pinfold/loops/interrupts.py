@@ -8,65 +8,112 @@ returns. `Condition`, `Event` and `Future` are written in Python, so it can leav
 from __future__ import annotations
 
 import _thread
+import logging
 import threading
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 T = TypeVar("T")
-_BuiltInLock: Any = type(threading.RLock())
-
-
-class _Monitor(_BuiltInLock):  # type: ignore[misc]
-    """Replaces the `Condition` of a future, whose waiters block on queues of their own."""
-
-    waiters: frozenset[SimpleQueue[Any]] = frozenset()
-
-    def notify_all(self) -> None:
-        for waiter in self.waiters:
-            waiter.put(None)
-        self.waiters = frozenset()
-
-    def wait(self, _timeout: float | None) -> None:
-        """Return at once, because `InterruptibleFuture.wait` has already waited."""
+LOG: Final = logging.getLogger("pinfold")
 
 
 class InterruptibleFuture(Future[T]):
-    """A future that can still be completed after a waiting thread was interrupted."""
+    """A future whose callers wait on queues, so that an interrupt leaves no lock held.
+
+    Only the thread that completes it uses the methods of `Future`, which lets the functions of
+    `concurrent.futures` wait for it too.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self._monitor = self._condition = _Monitor()
+        self._listeners_lock = threading.RLock()  # a signal handler may use the future too
+        self._queues: list[SimpleQueue[Any]] = []
+        self._callbacks: list[Callable[[Any], object]] = []
+        self._is_done = False
+        self._is_cancelled = False
+        self._value: Any = None
+        self._error: BaseException | None = None
+
+    def set_result(self, result: T) -> None:
+        self._value = result
+        self._complete(partial(super().set_result, result))
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        self._error = exception
+        self._complete(partial(super().set_exception, exception))
+
+    def confirm_cancel(self) -> None:
+        """Complete the future as cancelled."""
+        self._is_cancelled = True
+        super().cancel()
+        self._complete(super().set_running_or_notify_cancel)
+
+    def _complete(self, notify_standard_waiters: Callable[[], object]) -> None:
+        with self._listeners_lock:
+            self._is_done = True
+        notify_standard_waiters()
+        while self._queues:
+            self._queues.pop().put(None)
+        while self._callbacks:
+            self._run_callback(self._callbacks.pop(0))
+
+    def _run_callback(self, callback: Callable[[Any], object]) -> None:
+        try:
+            callback(self)
+        except Exception:
+            LOG.exception("pinfold: a future's callback has failed")
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def cancelled(self) -> bool:
+        return self._is_done and self._is_cancelled
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        with self._listeners_lock:
+            if not self._is_done:
+                self._callbacks.append(fn)
+                return
+        self._run_callback(fn)
 
     def notify_when_done(self, waiter: SimpleQueue[Any]) -> bool:
         """Put None into `waiter` on completion. Return False instead if the future is done."""
-        with self._monitor:
-            if is_pending := not self.done():
-                self._monitor.waiters |= {waiter}
-            return is_pending
+        with self._listeners_lock:
+            if not self._is_done:
+                self._queues.append(waiter)
+            return not self._is_done
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Return whether the future is done within the timeout."""
-        if not self.notify_when_done(waiter := SimpleQueue[None]()):
-            return True
-        with suppress(Empty):
-            waiter.get(timeout=timeout_s and max(0, timeout_s))
-        with self._monitor:
-            self._monitor.waiters -= {waiter}
-        return self.done()
-
-    def result(self, timeout: float | None = None) -> T:
-        if not self.done():
-            self.wait(timeout)
-        return super().result(0)
+        if not self._is_done and self.notify_when_done(waiter := SimpleQueue[None]()):
+            with suppress(Empty):
+                waiter.get(timeout=timeout_s and max(0, timeout_s))
+            with self._listeners_lock:
+                if not self._is_done:
+                    self._queues.remove(waiter)
+        return self._is_done
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        self.wait(timeout)
-        return super().exception(0)
+        if not (self._is_done or self.wait(timeout)):
+            raise TimeoutError
+        if self._is_cancelled:
+            raise CancelledError
+        return self._error
+
+    def result(self, timeout: float | None = None) -> T:
+        self.exception(timeout)
+        if self._error is None:
+            return cast(T, self._value)
+        try:
+            raise self._error
+        finally:
+            del self  # the error's traceback would form a cycle with this future
 
 
 def wait_for_all(futures: Iterable[InterruptibleFuture[Any]], timeout_s: float) -> None:
@@ -79,7 +126,7 @@ def can_be_interrupted() -> bool:
     return threading.get_ident() == threading.main_thread().ident
 
 
-def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = bool) -> T:
+def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
     """Return `work()`, computed in a thread that gets no interrupts.
 
     An interrupt is raised after the work has ended and `undo` has received its result. A second
@@ -105,11 +152,14 @@ def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = bool)
             run()
 
     thread = threading.Thread(None, copy_context().run, "pinfold-call", (run,), daemon=True)
+    starting = map(_thread.start_new_thread, [start], [()])
+    started = list[int]()
     try:
         try:
-            _thread.start_new_thread(start, ())
-        except RuntimeError as error:
-            if "thread" not in str(error):  # it comes from a signal handler
+            # One built-in call starts the thread and records that, so no interrupt comes between.
+            started.extend(starting)
+        except RuntimeError:
+            if started:  # the error comes from a signal handler
                 raise
             run()
         ended.wait()
