@@ -145,6 +145,8 @@ class Heartbeat:
     """True if the node stays connected to the standbys, so that its absence there is a fault."""
     chunks_read: int = added_field(0)
     """The number of chunks that `reads` stands for, or 0 if the node does not count them."""
+    viewed: tuple[CopyId, ...] = added_field(())
+    """The copies that an embedding host has open views of. Eviction skips them."""
 
 
 class Condition(IntEnum):

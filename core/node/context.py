@@ -44,6 +44,8 @@ from pinfold.core.split_tables import link_if_large, split_if_large
 NO_PEER: Final = Peer("")
 NO_STORE: Final = NodeName("")
 
+VIEWS_REPORTED_PER_MS = 100
+
 
 class StepContext:
     """The state and the collected outputs of one node step.
@@ -315,6 +317,13 @@ class StepContext:
         del self.state.ops[op.job]
         for guarded_copy, guarded_tier in op.guarded:
             self.adjust_access_guard_count(guarded_copy, guarded_tier, -1)
+
+    def report_views_soon(self, shard: int) -> None:
+        """Bring the next heartbeat forward. It lists all views, so with many it comes later."""
+        link = self.state.links.get(shard)
+        due = self.now + len(self.state.guards) // VIEWS_REPORTED_PER_MS
+        if link is not None and due < link.heartbeat_at:
+            self.state.links[shard] = evolve(link, heartbeat_at=due)
 
     def adjust_access_guard_count(self, copy_id: CopyId, tier: Tier, change: int) -> None:
         """Add `change` to the guard count of an instance, which must exist (USE-1)."""

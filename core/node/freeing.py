@@ -68,6 +68,9 @@ def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
         ctx.queue_report_to_directory(Freed(body.copy), order.shard)
     else:
         start_freeing(ctx, copy, free_ordered=True)
+        guards = ctx.state.guards.values()
+        if not copy.free_ordered and any(each.stay and each.copy == copy.id for each in guards):
+            ctx.report_views_soon(order.shard)  # the directory must not wait for this space
 
 
 def on_free_object_order(ctx: StepContext, order: Order, body: FreeObject) -> None:

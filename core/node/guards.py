@@ -123,6 +123,8 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         state.guards[guard_id] = guard
         state.guard_by_token[(request.client, request.token)] = guard_id
         ctx.adjust_access_guard_count(copy.id, tier, 1)
+        if guard.is_view:
+            ctx.report_views_soon(copy.id.shard)
         if request.write and not request.announces:
             ctx.set_copy_record(evolve(state.copies[copy.id], mapped=True))
         _reply_guard_granted(ctx, guard)
@@ -151,6 +153,8 @@ def release_guard(ctx: StepContext, guard: Guard) -> None:
     del ctx.state.guards[guard.guard]
     del ctx.state.guard_by_token[(guard.client, guard.token)]
     ctx.adjust_access_guard_count(guard.copy, guard.tier, -1)
+    if guard.is_view:
+        ctx.report_views_soon(guard.copy.shard)
     release_retired_instances_not_in_use(ctx, guard.copy)
 
 
@@ -198,6 +202,11 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
         if guard.write and guard.copy == copy:
             return guard
     return None
+
+
+def list_viewed_copies(state: NodeState, shard: int) -> tuple[CopyId, ...]:
+    viewed = {guard.copy: None for guard in state.guards.values() if guard.is_view}
+    return tuple([copy for copy in viewed if copy.shard == shard])
 
 
 def count_stalled_slots(state: NodeState, shard: int) -> int:

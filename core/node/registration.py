@@ -18,6 +18,7 @@ from pinfold.core.node.guards import (
     describe_overdue_and_failing_operations,
     format_guards,
     list_peers_reading_copies,
+    list_viewed_copies,
 )
 from pinfold.core.node.read_counts import convert_to_whole_reads
 from pinfold.core.node.state import (
@@ -307,6 +308,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             shared=shared,
             chunks_read=sum(chunks.values()),
             stalled=count_stalled_slots(ctx.state, link.shard),
+            viewed=list_viewed_copies(ctx.state, link.shard),
             evict=ctx.state.eviction_request,
         ),
     )

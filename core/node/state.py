@@ -317,6 +317,11 @@ class Guard:
     stay: bool
     since: int
 
+    @property
+    def is_view(self) -> bool:
+        """Whether a host reads the copy in place, for as long as it likes."""
+        return self.stay and not self.write
+
 
 class OpKind(IntEnum):
     """The kind of a storage operation. Each kind has one I/O request class in `core/effects.py`."""

@@ -11,7 +11,7 @@ from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
 from pinfold.core.directory.policy import eviction, heads, read_rates, tenants
-from pinfold.core.directory.records import capacity, health, leases, migration
+from pinfold.core.directory.records import capacity, health, leases, migration, views
 from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -255,6 +255,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         erased=event.erased,
         stalled=max(0, event.stalled),
     )
+    views.set_viewed_copies(ctx, node.name, event.viewed)
     # The node is still scanning these stores. Postpone their next scan, because a new order would
     # invalidate the result of the running one.
     for store in event.listing:
@@ -360,6 +361,7 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state.evicting_to_low.pop(node.name, None)
     state.read_rates.pop(node.name, None)
     state.links[node.name] = NodeLink(0, ctx.now, False)
+    views.set_viewed_copies(ctx, node.name, ())
     ctx.increment_counter("lapses")
     state.expiring_nodes[node.name] = NO_COPY
     mark_or_remove_copies_of_expired_node(ctx, node.name)

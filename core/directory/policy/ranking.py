@@ -2,8 +2,8 @@
 
 `DirectoryState.eviction_order` has one sorted index of evictable copies per *scope*. A scope is a
 node or store, one tenant's copies there, or `EXPIRY`. An index entry is called a *rank*. Groups
-with holds are in no index. The last group of a chain (its *tail*) is ordered by its policy score.
-Groups with children come after all tails, newest first.
+with holds or views are in no index. The last group of a chain (its *tail*) is ordered by its policy
+score. Groups with children come after all tails, newest first.
 
 A change to a group only adds the group to `unranked`. `refresh_ranks` updates the indexes for those
 groups before an index is read.
@@ -19,7 +19,7 @@ from typing import Final
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies
 from pinfold.core.directory.policy.policies import ADAPTIVE, END_OF_TIME, POLICIES, Candidate
-from pinfold.core.directory.records import members, quotas
+from pinfold.core.directory.records import members, quotas, views
 from pinfold.core.directory.records.indexes import (
     add_count,
     insert_sorted,
@@ -67,9 +67,15 @@ INDEXED_POLICIES: Final = (
 def is_evictable(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> bool:
     if group.id in state.referred or (group.state is not LOCAL and group.state is not REMOTE):
         return False
+    if state.viewed and any(views.is_viewed(state, copy) for copy in copies):
+        return False
     if len(copies) == 1:
         return copies[0].id not in state.pinned
     return not any(is_readable(copy) and copy.id in state.pinned for copy in copies)
+
+
+def _is_in_use(state: DirectoryState, copy: Copy) -> bool:
+    return copy.id in state.pinned or views.is_viewed(state, copy)
 
 
 def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
@@ -125,7 +131,7 @@ def compute_eviction_index_entries(
     is_promised = needs_all_replicas(group, copies)
     for copy in copies:
         is_replica = copy.role is REPLICA and not copy.absent
-        if is_replica and not is_promised and copy.id not in state.pinned:
+        if is_replica and not is_promised and not _is_in_use(state, copy):
             if any(is_readable(other) for other in copies if other is not copy):
                 # A replica that was just loaded is evicted last, because its reader is coming.
                 rank = (

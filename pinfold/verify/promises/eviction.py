@@ -22,12 +22,12 @@ from pinfold.core.ids import (
     NodeName,
     Reason,
 )
+from pinfold.verify.promises import records
 from pinfold.verify.promises.records import (
     SpaceRequest,
     count_unfreed_slots,
     get_link,
     get_usage,
-    is_held,
     is_live,
     is_plainly_evictable,
     list_readable,
@@ -49,6 +49,16 @@ def check_tail_and_low_priority_go_first(step: Step) -> None:
             if uses_priorities:
                 is_lower = spared.spec.priority < victim.spec.priority
                 require(not is_lower, "EVICT-2", "a higher priority is evicted first")
+
+
+@on_change()
+def check_viewed_group_is_not_evicted(step: Step) -> None:
+    """EVICT-2: a group is not evicted for space while its node reports a view of it."""
+    for victim in _list_evicted_for_space(step):
+        for copy in step.before.copies[victim.id]:
+            is_viewed = copy.id in step.after.viewed.get(copy.node, ())
+            is_drained = any(node.draining for node in step.after.nodes.values())
+            require(not is_viewed or is_drained, "EVICT-2", "a viewed group is evicted")
 
 
 def _list_evicted_for_space(step: Step) -> list[Group]:
@@ -277,7 +287,7 @@ def _list_spared_groups(step: Step) -> list[Group]:
     if state.alarm_at <= step.now:
         return []
     settled = [group for group in state.groups.values() if group.state in (LOCAL, REMOTE)]
-    return [group for group in settled if not is_held(state, group.id)]
+    return [group for group in settled if not records.is_spared(state, group.id)]
 
 
 def _find_expiry(step: Step, state: DirectoryState, group: Group) -> float:

@@ -14,8 +14,8 @@ from pinfold.verify.promises.records import (
     get_group_of,
     get_link,
     get_usage,
-    is_held,
     is_readable,
+    is_spared,
     list_copies_at,
     list_differing_fields,
     list_wrong_fields,
@@ -66,7 +66,7 @@ def check_flush_gets_its_space(step: Step) -> None:
     for copy in list_copies_at(step.before, step.event.node):
         group = get_group_of(step.before, copy)
         is_owner = copy.role is AUTHORITATIVE and not copy.absent
-        if is_owner and group.state is LOCAL and not is_held(step.before, group.id):
+        if is_owner and group.state is LOCAL and not is_spared(step.after, group.id):
             require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
 
 

@@ -66,6 +66,15 @@ def is_held(state: DirectoryState, group: GroupId) -> bool:
     return group in state.referred or any(copy.id in state.pinned for copy in state.copies[group])
 
 
+def is_viewed(state: DirectoryState, group: GroupId) -> bool:
+    return any(copy.id in state.viewed.get(copy.node, ()) for copy in state.copies[group])
+
+
+def is_spared(state: DirectoryState, group: GroupId) -> bool:
+    """Return whether the eviction policy must leave a group alone."""
+    return is_held(state, group) or is_viewed(state, group)
+
+
 def is_readable(copy: Copy) -> bool:
     return copy.role in (AUTHORITATIVE, REPLICA) and not copy.absent
 
@@ -137,4 +146,4 @@ def is_plainly_evictable(state: DirectoryState, group: Group) -> bool:
     """Return whether a group is unheld, and has a single copy, which is readable on a node."""
     copies = state.copies[group.id]
     is_single = len(copies) == 1 and is_readable(copies[0])
-    return group.state is LOCAL and is_single and not is_held(state, group.id)
+    return group.state is LOCAL and is_single and not is_spared(state, group.id)
