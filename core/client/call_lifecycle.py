@@ -116,7 +116,7 @@ def expire_call(ctx: StepContext, record: CallRecord) -> None:
     """
     was_throttled = record.put_off is not None and record.put_off.reason == "RateLimited"
     if (
-        (record.step == "pause" or was_throttled)
+        (record.step in ("pause", "reserve") or was_throttled)
         and record.put_off is not None
         and not may_call_take_effect(ctx, record)
     ):

@@ -24,6 +24,7 @@ from pinfold.core.client import (
     loads,
     pacing,
     put,
+    reserve,
     routes,
     rpc,
     runs,
@@ -52,6 +53,7 @@ from pinfold.core.client.calls import (
     LinkReport,
     PutGroup,
     ReadRoute,
+    ReserveGroup,
     SendApart,
     StreamReport,
     WriteBlocks,
@@ -291,6 +293,8 @@ def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Compl
         runs.on_carrier_ended(ctx, record, completion)
     elif isinstance(record.op, GetChunks):
         loads.on_completion(ctx, record, completion)
+    elif isinstance(record.op, ReserveGroup):
+        reserve.on_completion(ctx, record, completion)
     elif isinstance(record.op, (PutGroup, BeginGroup)):
         is_refused_run = (
             record.riders and record.step == "create" and type(answer) is answers.Refused

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self
 
@@ -100,6 +100,10 @@ class Writer:
         done: Done = self._wait(self._submit(op))
         result: PutDone = done.value
         return result
+
+    def _adopt_blocks(self, checksums: Sequence[int]) -> None:
+        """Count all blocks as written, because the caller has filled them in the node's memory."""
+        self._checksums = dict(enumerate(checksums))
 
     def _make_seal_op(self) -> PutGroup:
         missing = [index for index in range(len(self.spec.sizes)) if index not in self._checksums]

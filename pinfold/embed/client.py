@@ -8,21 +8,20 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from math import prod
 from typing import Any
 
-from pinfold.client.aio import AsyncConnection, _await_shielded
+from pinfold.client.aio import AsyncConnection, _run_in_thread
 from pinfold.client.calls import Group, to_group_id, verify_checksums
 from pinfold.client.connection import Connection, ConnectionBase, build_client_config
 from pinfold.client.loop import GRACE_MS, Loop, clock_ms
-from pinfold.core.client.calls import BeginGroup, Done, GotGroup, Op
+from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Tier
 from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped
-from pinfold.embed.reservations import AsyncReservation, Reservation, reserve_blocks
+from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import NodeEndpoint
 from pinfold.embed.views import make_failure
 from pinfold.loops.future import CallFailed, CallFuture
@@ -94,7 +93,7 @@ class _ClientBase(Endpoint, ConnectionBase):
         parent: Group | None,
         request: str,
         keep_pin: bool,
-    ) -> BeginGroup:
+    ) -> ReserveGroup:
         if not isinstance(node, NodeEndpoint):
             raise TypeError(f"expected a `NodeEndpoint` of this process, got {node!r}")
         op = self._make_begin_write_op(key, sizes, node.address, Tier.DRAM, request, keep_pin)
@@ -106,8 +105,12 @@ class _ClientBase(Endpoint, ConnectionBase):
                 )
         if op.spec.slots > node._loop.machine.config.group_slots:
             raise make_failure("TooLarge", f"{op.spec.size_bytes} bytes do not fit on {op.node}")
-        op.spec = evolve(op.spec, parent=None if parent is None else to_group_id(parent))
-        return op
+        node._check_running()
+        spec = evolve(op.spec, parent=None if parent is None else to_group_id(parent))
+        return ReserveGroup(spec, op.node, op.tier, request, keep_pin)
+
+    def _find_deadline_s(self, timeout_ms: int) -> float:
+        return time.monotonic() + (timeout_ms or self.config.timeout_ms) / 1_000
 
     def _stop(self, reason: str = "") -> None:
         super()._stop(reason)
@@ -166,29 +169,24 @@ class ClientEndpoint(_ClientBase, AsyncConnection):
         parent: Group | None = None,
         request: str = "",
         keep_pin: bool = False,
+        wait: bool = True,
         timeout_ms: int = 0,
     ) -> AsyncReservation:
-        """As `BlockingClientEndpoint.reserve`. A cancellation waits for it, and aborts it."""
+        """As `BlockingClientEndpoint.reserve`. A cancellation aborts the reservation."""
         op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
-        await self._wait_for_host(timeout_ms)
-        cache = Connection(self._loop)
-        reserved = list[AsyncReservation]()
-        cache._finalizer.detach()
-
-        def reserve() -> None:
-            reserved.append(AsyncReservation(*reserve_blocks(cache, node, op, timeout_ms)))
-
-        # In the default executor, waiting reservations would starve the seals that they wait for.
-        thread = ThreadPoolExecutor(1)
-        running = asyncio.wrap_future(thread.submit(reserve))
-        thread.shutdown(wait=False)
+        op.wait = wait
+        deadline_s = self._find_deadline_s(timeout_ms)
+        done = await self.run(op, timeout_ms=timeout_ms)
+        writer = self._make_writer(op, done, timeout_ms)
         try:
-            await _await_shielded(running)
-        except asyncio.CancelledError:
-            for reservation in reserved:
-                await reservation.abort()
+            reserved = node._guards.when_reserved(done.value.copy, self.config.client)
+            waiting = [asyncio.wrap_future(reserved)]
+            await asyncio.wait(waiting, timeout=deadline_s - time.monotonic())
+            node._check_running()
+            return AsyncReservation(node._guards, done.value.copy, self.config.client, writer)
+        except (Exception, asyncio.CancelledError):
+            await _run_in_thread(writer.abort)
             raise
-        return reserved[0]
 
 
 class BlockingClientEndpoint(_ClientBase, Connection):
@@ -220,15 +218,30 @@ class BlockingClientEndpoint(_ClientBase, Connection):
         parent: Group | None = None,
         request: str = "",
         keep_pin: bool = False,
+        wait: bool = True,
         timeout_ms: int = 0,
     ) -> Reservation:
         """Reserve a group in the pool of `node`, to fill it in place and seal it.
 
         The arguments are those of `begin` and `put_cache`. `timeout_ms` includes the filling.
         Raises `CallFailed`, with the reason `AlreadyThere` if the group is already cached.
+
+        With `wait=False`, the call still evicts, but fails at once where it would wait for others:
+        with `NoSpace` if nothing can be evicted, and `NotSealed` if the group is being written.
         """
         op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
-        return Reservation(*reserve_blocks(self, node, op, timeout_ms))
+        op.wait = wait
+        deadline_s = self._find_deadline_s(timeout_ms)
+        done = self.run(op, timeout_ms=timeout_ms)
+        writer = self._make_writer(op, done, timeout_ms)
+        try:
+            reserved = node._guards.when_reserved(done.value.copy, self.config.client)
+            reserved.wait(deadline_s - time.monotonic())
+            node._check_running()
+            return Reservation(node._guards, done.value.copy, self.config.client, writer)
+        except BaseException:
+            writer.abort()
+            raise
 
 
 def _check_names(names: Sequence[object]) -> None:

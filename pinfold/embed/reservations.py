@@ -2,32 +2,28 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from pinfold.backends.tiers.slab import Pieces
 from pinfold.client.aio import _run_in_thread
-from pinfold.client.connection import Connection
-from pinfold.client.loop import clock_ms
 from pinfold.client.writer import Writer
-from pinfold.core.answers import Created, Exists
-from pinfold.core.client.calls import BeginGroup, PutDone
-from pinfold.embed.servers import NodeEndpoint
-from pinfold.embed.views import PoolView, make_failure
-from pinfold.loops.future import CallFailed
+from pinfold.core.client.calls import PutDone
+from pinfold.core.ids import CopyId, Peer
+from pinfold.embed.views import PoolGuards, PoolView
 from pinfold.loops.interrupts import run_to_completion
-
-RETRY_S: Final = 0.001
 
 
 class _ReservedBlocks:
-    def __init__(self, view: PoolView, writer: Writer, created: Created) -> None:
-        self._view = view
+    """Guards the slots of a copy that the node has reserved for `client`. Raises `CallFailed`."""
+
+    def __init__(self, guards: PoolGuards, copy: CopyId, client: Peer, writer: Writer) -> None:
+        self._guards = guards
+        self._copy = copy
         self._writer = writer
-        self._copy = created.copy
+        open_view = partial(guards.open_for_writing, copy, client)
+        self._view = run_to_completion(open_view, PoolView.release)
 
     @property
     def blocks(self) -> Sequence[Any]:
@@ -45,8 +41,8 @@ class _ReservedBlocks:
         return self._view.pages
 
     def _seal(self) -> PutDone:
-        finish = partial(self._view._guards.finish_writing, self._view, self._copy)
-        self._writer._checksums = dict(enumerate(run_to_completion(finish)))
+        finish = partial(self._guards.finish_writing, self._view, self._copy)
+        self._writer._adopt_blocks(run_to_completion(finish))
         return self._writer.seal()
 
     def _abort(self) -> None:
@@ -88,49 +84,3 @@ class AsyncReservation(_ReservedBlocks):
 
     async def __aexit__(self, *_: object) -> None:
         await self.abort()
-
-
-def reserve_blocks(
-    cache: Connection, node: NodeEndpoint, op: BeginGroup, timeout_ms: int
-) -> tuple[PoolView, Writer, Created]:
-    """Begin a write on exactly this node, and guard its slots. Raises `CallFailed`."""
-    deadline_ms = clock_ms() + (timeout_ms or cache.config.timeout_ms)
-    pause_s = RETRY_S
-    while True:
-        left_ms = max(1, deadline_ms - clock_ms())
-        node._check_running()
-        done = cache.run(op, timeout_ms=left_ms)
-        begun = done.value
-        writer = cache._make_writer(op, done, timeout_ms)
-        with ExitStack() as undo:
-            undo.callback(writer.abort)
-            if isinstance(begun, Exists):
-                raise make_failure("AlreadyThere", "the group is already cached: pin it instead")
-            if isinstance(begun, Created) and begun.node == node.address:
-                view = _guard_when_reserved(cache, node, begun, deadline_ms)
-                undo.pop_all()
-                return view, writer, begun
-        # The node cannot evict enough now, so the directory chose another, or a write is running.
-        if isinstance(begun, Created):
-            failure = "NoSpace", f"{node.address} is unavailable or full: release pins and views"
-        else:
-            failure = "NotSealed", "another write of the group is in progress"
-        cache.await_readable(op.spec.group, timeout_ms=max(1, deadline_ms - clock_ms()))
-        time.sleep(pause_s := min(2 * pause_s, 0.2))
-        if clock_ms() + pause_s * 1_000 >= deadline_ms:
-            raise make_failure(*failure)
-
-
-def _guard_when_reserved(
-    cache: Connection, node: NodeEndpoint, created: Created, deadline_ms: int
-) -> PoolView:
-    """Wait for the directory's order, which may arrive after its response to the client."""
-    guard = partial(node._guards.open_for_writing, created.copy, cache.config.client)
-    while True:
-        node._check_running()
-        try:
-            return run_to_completion(guard, PoolView.release)
-        except CallFailed as failed:
-            if failed.refusal.check not in ("copy_known", "has_space") or clock_ms() > deadline_ms:
-                raise
-        time.sleep(RETRY_S)

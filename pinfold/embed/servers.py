@@ -183,3 +183,8 @@ class NodeEndpoint(Endpoint):
     def _run_once(self) -> None:
         if self._loop.run_once() is not None:
             raise WorldError("another node has this name")
+        self._guards.wake_writers()
+
+    def _stop(self, reason: str = "") -> None:
+        super()._stop(reason)
+        self._guards.wake_writers(is_stopping=True)

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, Self
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from pinfold.backends.tiers.pool import PoolTier
 from pinfold.backends.tiers.slab import Pieces, locate_blocks
@@ -16,16 +16,20 @@ from pinfold.core.errors import Refusal
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Layout, Peer
+from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Acquire, NodeRefused
 from pinfold.loops.future import CallFailed
-from pinfold.loops.interrupts import run_to_completion
+from pinfold.loops.interrupts import InterruptibleFuture, run_to_completion
 from pinfold.loops.node import NodeLoop
 from pinfold.transport.base import MisuseError
 
 VIEW_OWNER: Final = "view:"
 """Starts `Acquire.owner` of a view's guards."""
+RESERVATION_PENDING: Final = ("copy_known", "has_space")
+"""The checks that refuse a writer until the node has the directory's order, and the slots."""
+Blocks = list[tuple[Pieces, Layout]]
 
 
 def make_failure(reason: str, detail: str) -> CallFailed:
@@ -39,11 +43,13 @@ class PoolView:
     still use the blocks or their positions.
     """
 
-    def __init__(self, guards: PoolGuards, owner: str, *, is_writable: bool) -> None:
+    def __init__(
+        self, guards: PoolGuards, owner: str, located: Blocks, *, is_writable: bool
+    ) -> None:
         self._guards = guards
         self._owner = owner
         self._is_writable = is_writable
-        self._located: list[tuple[Pieces, Layout]] = []
+        self._located = located
 
     @property
     def extents(self) -> list[Pieces]:
@@ -111,6 +117,7 @@ class PoolGuards:
         self.lock = threading.RLock()
         self.owners = set[str]()
         self._views = 0
+        self._waiting = WeakKeyDictionary[InterruptibleFuture[None], tuple[CopyId, Peer]]()
         with _ALL_GUARDS_LOCK:
             if any(old.owners and old.tier.pool.buffer is tier.pool.buffer for old in _ALL_GUARDS):
                 raise MisuseError("an earlier node has open views of this pool: release them first")
@@ -121,29 +128,56 @@ class PoolGuards:
         name = self._loop.machine.config.name
         located = dict[CopyId, tuple[Pieces, ...]]()
 
-        def locate(view: PoolView) -> None:
+        def locate(owner: str) -> Blocks:
+            viewed: Blocks = []
             for route in routes:
                 if route.node != name:
                     raise make_failure(
                         "StaleCopy", f"the copy is on {route.node}: move the group to {name} first"
                     )
-                copy = self._acquire(view, route.copy, Peer(name))
+                copy = self._acquire(owner, route.copy, Peer(name), write=False)
                 if copy.spec.group not in (route.group, route.run):
                     raise make_failure("StaleCopy", "the pin is from another directory")
                 if copy.id not in located:
                     located[copy.id] = locate_blocks(copy.places[0].instance, copy.spec)
                 blocks = located[copy.id][route.first_block :][: route.blocks]
-                view._located += [(pieces, copy.spec.key.layout) for pieces in blocks]
+                viewed += [(pieces, copy.spec.key.layout) for pieces in blocks]
+            return viewed
 
         return self._open(locate, is_writable=False)
+
+    def when_reserved(self, copy_id: CopyId, writer: Peer) -> InterruptibleFuture[None]:
+        """Return a future that is done once `open_for_writing` has nothing more to wait for.
+
+        The directory's order may reach the node after its response has reached the client.
+        """
+        reserved = InterruptibleFuture[None]()
+        with self.lock:
+            if self._is_pending(copy_id, writer):
+                self._waiting[reserved] = copy_id, writer
+            else:
+                reserved.set_result(None)
+        return reserved
+
+    def wake_writers(self, *, is_stopping: bool = False) -> None:
+        """Complete the futures of `when_reserved`, after a step of the node."""
+        with self.lock:
+            for reserved, (copy_id, writer) in list(self._waiting.items()):
+                if is_stopping or not self._is_pending(copy_id, writer):
+                    del self._waiting[reserved]
+                    reserved.set_result(None)
+
+    def _is_pending(self, copy_id: CopyId, writer: Peer) -> bool:
+        _, check = find_write_refusal(self._loop.machine.state.copies.get(copy_id), writer)
+        return check in RESERVATION_PENDING
 
     def open_for_writing(self, copy_id: CopyId, writer: Peer) -> PoolView:
         """Guard a copy that is reserved for `writer`. Raises `CallFailed`."""
 
-        def locate(view: PoolView) -> None:
-            copy = self._acquire(view, copy_id, writer)
+        def locate(owner: str) -> Blocks:
+            copy = self._acquire(owner, copy_id, writer, write=True)
             blocks = locate_blocks(copy.places[0].instance, copy.spec)
-            view._located += [(pieces, copy.spec.key.layout) for pieces in blocks]
+            return [(pieces, copy.spec.key.layout) for pieces in blocks]
 
         return self._open(locate, is_writable=True)
 
@@ -168,22 +202,22 @@ class PoolGuards:
             with self.lock:
                 self._end_guards(owner)
 
-    def _open(self, locate: Callable[[PoolView], None], *, is_writable: bool) -> PoolView:
+    def _open(self, locate: Callable[[str], Blocks], *, is_writable: bool) -> PoolView:
         with self.lock:
             self._views += 1
-            view = PoolView(self, f"{VIEW_OWNER}{self._views}", is_writable=is_writable)
+            owner = f"{VIEW_OWNER}{self._views}"
             try:
-                locate(view)
+                located = locate(owner)
             except BaseException:
-                self._end_guards(view._owner)
+                self._end_guards(owner)
                 raise
-            self.owners.add(view._owner)
-            return view
+            self.owners.add(owner)
+        self._wake()  # the node reports its views to the directory
+        return PoolView(self, owner, located, is_writable=is_writable)
 
-    def _acquire(self, view: PoolView, copy: CopyId, client: Peer) -> Copy:
+    def _acquire(self, owner: str, copy: CopyId, client: Peer, *, write: bool) -> Copy:
         loop = self._loop
-        token = f"{view._owner}/{copy}"
-        request = Acquire(client, token, view._owner, copy, write=view._is_writable, stay=True)
+        request = Acquire(client, f"{owner}/{copy}", owner, copy, write=write, stay=True)
         ready = loop.machine.step(request, loop.now())
         response = ready.reply[0].message
         loop.driver.hold(evolve(ready, reply=ready.reply[1:]))
@@ -194,8 +228,7 @@ class PoolGuards:
     def _end_guards(self, owner: str) -> None:
         self.owners.discard(owner)
         self._loop.step(ProcessExited(owner))
-        if self._loop.driver.holding:
-            self._wake()
+        self._wake()
 
 
 _ALL_GUARDS: Final = WeakSet[PoolGuards]()

@@ -153,6 +153,45 @@ def test_view_of_an_evicted_group_does_not_block_puts(start):
         assert view.blocks == (data,)
 
 
+def test_eviction_skips_viewed_groups_until_the_view_ends(start):
+    cache, node = start(bytearray(100 * PAGE))
+    viewed = [make_key(f"viewed {n}") for n in range(60)]
+    cache.put_many([(key, [b"v" * PAGE]) for key in viewed])
+
+    def replace_cache_and_count_survivors(name):
+        for number in range(120):
+            cache.put_cache(make_key(f"{name} {number}"), [bytes(PAGE)])
+        return len(cache.locate(viewed, prefix=False, touch=False).routes)
+
+    with node.view(cache.pin_prefix(viewed, request="r")) as view:
+        cache.release_request("r")
+        assert replace_cache_and_count_survivors("first") == 60
+        assert set(b"".join(view.blocks)) == set(b"v")
+    assert replace_cache_and_count_survivors("second") == 0
+
+
+@pytest.mark.parametrize("other_pools", [0, 1])
+def test_reservation_that_may_not_wait_evicts_or_is_refused(start, other_pools):
+    cache, node, *_ = start(bytearray(10 * PAGE), *[bytearray(100 * PAGE)] * other_pools)
+    at_once = {"wait": False, "timeout_ms": 10**9}  # a call that waits never ends
+    for number in range(6):
+        fill(cache, node, make_key(number), bytes(4 * PAGE), **at_once)
+    cache.pin_prefix([make_key(4), make_key(5)], request="r")
+    for _ in range(3):
+        with pytest.raises(CallFailed, match="NoSpace") as refused:
+            cache.reserve(node, KEY, 4 * PAGE, keep_pin=True, **at_once)
+        assert refused.value.definite
+    cache.release_request("r")
+    for _ in range(20):
+        cache.reserve(node, KEY, 4 * PAGE, **at_once).abort()
+    with cache.reserve(node, KEY, 4 * PAGE, **at_once) as first:
+        with pytest.raises(CallFailed, match="NotSealed"):
+            cache.reserve(node, KEY, 4 * PAGE, **at_once)
+        first.blocks[0][:] = b"x" * 4 * PAGE
+        assert first.seal().created
+    wait_until(lambda: not cache.status().holds, "no pin is left")
+
+
 def test_group_can_be_reserved_after_an_abort_but_not_a_seal(start):
     cache, node = start(bytearray(8 * PAGE))
     with cache.reserve(node, KEY, 6 * PAGE, keep_pin=True) as group, pytest.raises(CallFailed):
