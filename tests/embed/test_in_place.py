@@ -36,7 +36,7 @@ DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 @pytest.fixture
 def start():
     with ExitStack() as stack:
-        yield lambda *pools: stack.enter_context(start_threads(*pools))
+        yield lambda *pools, **clock: stack.enter_context(start_threads(*pools, **clock))
 
 
 @pytest.fixture
@@ -172,8 +172,9 @@ def test_eviction_skips_viewed_groups_until_the_view_ends(start):
 
 @pytest.mark.parametrize("other_pools", [0, 1])
 def test_reservation_that_may_not_wait_evicts_or_is_refused(start, other_pools):
-    cache, node, *_ = start(bytearray(10 * PAGE), *[bytearray(100 * PAGE)] * other_pools)
-    at_once = {"wait": False, "timeout_ms": 10**9}  # a call that waits never ends
+    pools = [bytearray(10 * PAGE), *[bytearray(100 * PAGE)] * other_pools]
+    cache, node, *_ = start(*pools, clock_ms=lambda: 1)  # no timer ever ends a wait
+    at_once = {"wait": False}
     for number in range(6):
         fill(cache, node, make_key(number), bytes(4 * PAGE), **at_once)
     cache.pin_prefix([make_key(4), make_key(5)], request="r")

@@ -91,11 +91,11 @@ class SteppedHost:
 
 
 @contextmanager
-def start_threads(*pools: Any) -> Iterator[tuple[Any, ...]]:
+def start_threads(*pools: Any, **clock: Any) -> Iterator[tuple[Any, ...]]:
     """Yield a blocking client, and the nodes `w1`, `w2`, ... on these pools."""
-    cache = BlockingClientEndpoint()
-    nodes = [NodeEndpoint(f"w{number}", pool) for number, pool in enumerate(pools, 1)]
-    endpoints = {each.address: each for each in (DirectoryEndpoint(), *nodes, cache)}
+    cache = BlockingClientEndpoint(**clock)
+    nodes = [NodeEndpoint(f"w{number}", pool, **clock) for number, pool in enumerate(pools, 1)]
+    endpoints = {each.address: each for each in (DirectoryEndpoint(**clock), *nodes, cache)}
     with ExitStack() as stack:
         for each in endpoints.values():
             stack.enter_context(ServingThread(each, lambda to, data: endpoints[to].receive(data)))
