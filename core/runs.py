@@ -7,7 +7,7 @@ that predates runs refuses the spec instead of storing it as one large chunk.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
 from typing import Final, TypeVar
@@ -76,6 +76,18 @@ def narrow_route(route: Route, run: Spec, chunk: GroupId, count: int = 1) -> Rou
         run=run.group,
         first_block=position * blocks,
     )
+
+
+def find_stretches(routes: Mapping[int, Route]) -> list[list[int]]:
+    """Divide the keys of `routes` into those whose chunks follow each other in one copy."""
+    stretches: list[list[int]] = []
+    continuation = None
+    for position, route in routes.items():
+        if (route.copy, route.first_block) != continuation:
+            stretches.append([])
+        stretches[-1].append(position)
+        continuation = route.copy, route.first_block + route.blocks
+    return stretches
 
 
 def split_route(route: Route, chunks: Sequence[GroupId]) -> list[Route]:

@@ -96,6 +96,7 @@ class SlabEntry:
     checksum: str
     checksums: tuple[int, ...]
     blocks: tuple[Pieces, ...]
+    size_bytes: int
     run: GroupId = NO_RUN
     first_block: int = 0
 
@@ -203,8 +204,8 @@ class Slab:
         """Return the newest published copy of `group`, or None."""
         newest: SlabEntry | None = None
         positions = self._hash_probe_positions(group)
-        for first in self._index[positions.start : positions.stop].tolist():
-            entry = self._read_entry(first - 1, group) if first else None
+        for first in filter(None, self._index[positions.start : positions.stop].tolist()):
+            entry = self._read_entry(first - 1, group)
             if entry is not None and (newest is None or entry.copy > newest.copy):
                 newest = entry
         return newest
@@ -257,6 +258,7 @@ class Slab:
             CHECKSUM_NAMES[algorithm],
             tuple(checksums),
             tuple(blocks),
+            sum(sizes),
             *(() if run == _NO_RUN else _RUN_FIELDS.unpack(run)),
         )
 

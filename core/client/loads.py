@@ -24,7 +24,7 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import manifest_hash
 from pinfold.core.requests import Payload
-from pinfold.core.runs import split_route
+from pinfold.core.runs import find_stretches, split_route
 
 RoutesByPosition = dict[int, Route]
 """The routes of some chunks, by their positions in `GetChunks.groups`."""
@@ -114,14 +114,7 @@ def _on_located(
 
 def _start_reads(ctx: StepContext, load: CallRecord, routed: RoutesByPosition) -> None:
     """Start one read for each stretch of chunks that follow each other in one copy."""
-    stretches: list[list[int]] = []
-    continuation = None
-    for position, route in routed.items():
-        if (route.copy, route.first_block) != continuation:
-            stretches.append([])
-        stretches[-1].append(position)
-        continuation = route.copy, route.first_block + route.blocks
-    for positions in stretches:
+    for positions in find_stretches(routed):
         first = routed[positions[0]]
         whole = evolve(
             first,

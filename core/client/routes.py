@@ -114,11 +114,12 @@ def is_copy_current(state: ClientState, group: GroupId, copy: CopyId) -> bool:
     before = state.left.get(group, 0)
     cached = state.routes.get(group)
     oldest_allowed = max(before, state.left.get(group, 0))
-    return copy.content_revision >= oldest_allowed and (
-        cached is None
-        or copy.content_revision >= cached.route.copy.content_revision
-        or _is_replica(cached.route, copy)
-    )
+    if oldest_allowed and copy.content_revision < oldest_allowed:
+        return False
+    if cached is None or cached.route.copy == copy:
+        return True
+    is_newer = copy.content_revision >= cached.route.copy.content_revision
+    return is_newer or _is_replica(cached.route, copy)
 
 
 def _is_replica(route: answers.Route, copy: CopyId) -> bool:

@@ -160,6 +160,13 @@ def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]
     return tuple(buffers)
 
 
+def _is_writable_bytes(buffer: Any) -> bool:
+    """Whether a buffer is flat bytes, which fits any layout and needs no checks."""
+    if type(buffer) is memoryview:
+        return buffer.format == "B" and buffer.strides == (1,) and not buffer.readonly
+    return type(buffer) is bytearray
+
+
 class ReadTarget:
     """The destination of a read: one buffer for all blocks, or a list with one per block.
 
@@ -167,12 +174,31 @@ class ReadTarget:
     memory), and then copied. A `ReadTarget` must be created in the caller's thread.
     """
 
+    streams: Any = None
+    is_on_device = False
+    _has_shape = False
+    _blocks: Sequence[Block] = ()
+    _staged_tensors: Sequence[Block] = ()
+
     def __init__(self, given: Any, layout: Layout | None, blocks: int = 1) -> None:
         """Raise ValueError for a buffer that cannot be written or that contradicts `layout`."""
-        self.is_list = isinstance(given, list | tuple)
-        self.blocks = [
-            Block(each, index) for index, each in enumerate(given if self.is_list else [given])
-        ]
+        self.is_list = isinstance(given, (list, tuple))
+        self._given = tuple(given) if self.is_list else (given,)
+        self.views: tuple[memoryview, ...]
+        """The buffers as byte views, or () unless all are contiguous host memory."""
+        self._staged: dict[Block, Any] = {}
+        if all(map(_is_writable_bytes, self._given)):
+            self.views = tuple(map(memoryview, self._given))
+        else:
+            self._prepare_blocks(layout, blocks)
+
+    @property
+    def blocks(self) -> Sequence[Block]:
+        if not self._blocks:
+            self._blocks = [Block(each, index) for index, each in enumerate(self._given)]
+        return self._blocks
+
+    def _prepare_blocks(self, layout: Layout | None, blocks: int) -> None:
         self._has_shape = layout is not None and bool(layout.shape)
         for block in self.blocks:
             if layout is not None:
@@ -182,14 +208,16 @@ class ReadTarget:
             block.check_writable()
         views = [block.view for block in self.blocks if block.view is not None]
         self.views = tuple(views) if len(views) == len(self.blocks) else ()
-        """The buffers as byte views, or () unless all are contiguous host memory."""
         self._staged_tensors = [
             block for block in self.blocks if block.is_torch and block.view is None
         ]
         staged_parts = [part for block in self._staged_tensors for part in block.parts]
-        self.streams: Any = _import_tensor_backend().Streams(staged_parts) if staged_parts else None
+        self.streams = _import_tensor_backend().Streams(staged_parts) if staged_parts else None
         self.is_on_device = not all(part.is_cpu for part in staged_parts)
-        self._staged: dict[Block, Any] = {}
+
+    def has_views_of(self, sizes: list[int]) -> bool:
+        """Whether `views` has exactly one view for each of these blocks."""
+        return list(map(len, self.views)) == sizes
 
     def describe_size_mismatch(self, sizes: Sequence[int]) -> str:
         """Describe why blocks of these sizes do not fit the target, or return "" if they fit."""
@@ -265,7 +293,7 @@ class ReadTarget:
 class StridedBlocks(Sequence[memoryview]):
     """The bytes of blocks in the caller's strided arrays, which are copied only at first use."""
 
-    def __init__(self, blocks: list[Block], sizes: list[int]) -> None:
+    def __init__(self, blocks: Sequence[Block], sizes: list[int]) -> None:
         self._blocks = blocks
         self._sizes = sizes
 

@@ -6,8 +6,9 @@ Each `Request` pairs an operation of the client state machine with the conversio
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import cycle, islice
-from operator import index
+from operator import attrgetter, index, is_
 from typing import Any, Generic, TypeVar
 
 from attrs import define
@@ -57,6 +58,8 @@ Group = Key | GroupId | bytes
 CLIENT_PLACEHOLDER = Peer("")
 """A placeholder for the client address in a query. The client state machine fills in its own."""
 STAGED_BYTES_MAX = 16 << 20
+_get_owner = attrgetter("obj")
+"""Returns the object whose memory a view shows."""
 KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
 """Callbacks that receive every cache key that is converted to a group ID.
 
@@ -179,6 +182,13 @@ def make_put_request(
     return Request(op, _make_result_type_check(PutDone))
 
 
+def _check_near(near: str) -> NodeName:
+    """Raise TypeError unless `near` is a string, because lookups are batched by their `near`."""
+    if not isinstance(near, str):
+        raise TypeError(f"`near` must be the name of one node, got {near!r}")
+    return NodeName(near)
+
+
 def make_get_request(
     group: Group,
     *,
@@ -188,17 +198,10 @@ def make_get_request(
     request: str = "",
     keep_pin: bool = False,
 ) -> Request[GotGroup]:
-    """Build a read request.
-
-    Raises TypeError unless `near` is a string, because the client state machine batches lookups
-    that have the same `near`.
-    """
-    if not isinstance(near, str):
-        raise TypeError(f"`near` must be the name of one node, got {near!r}")
     op = GetGroup(
         to_group_id(group),
         policy,
-        NodeName(near),
+        _check_near(near),
         list_blocks(map(index, blocks)),
         request,
         keep_pin,
@@ -243,25 +246,23 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
         if isinstance(group, Key)
         else ReadTarget(buffer, None)
     )
-    op = make_get_request(group, near=near).op
-    assert isinstance(op, GetGroup)
-    op.buffers = target.views
+    op = GetGroup(to_group_id(group), near=_check_near(near), buffers=target.views)
+    return Request(op, partial(_copy_to_target, target), reads_data=True, target=target)
 
-    def copy_to_target(value: Any) -> GotGroup:
-        got = verify_checksums(value)
-        data = [memoryview(block) for block in got.data]
-        if mismatch := target.describe_size_mismatch(list(map(len, data))):
-            raise ValueError(mismatch)
-        if target.views and all(
-            block.obj is view.obj for block, view in zip(data, cycle(target.views), strict=False)
-        ):
-            return got  # received in place
-        views = target.make_views(list(map(len, data)))
-        for block, view in zip(data, views, strict=True):
-            copy_blocks([block], view)
-        return evolve(got, data=target.flush_staging(views))
 
-    return Request(op, copy_to_target, reads_data=True, target=target)
+def _copy_to_target(target: ReadTarget, got: GotGroup) -> GotGroup:
+    verify_checksums(got)
+    data = list(map(memoryview, got.data))
+    sizes = list(map(len, data))
+    if not target.has_views_of(sizes) and (mismatch := target.describe_size_mismatch(sizes)):
+        raise ValueError(mismatch)
+    owners = cycle(map(_get_owner, target.views))
+    if target.views and all(map(is_, map(_get_owner, data), owners)):
+        return got  # received in place
+    views = target.make_views(sizes)
+    for block, view in zip(data, views, strict=True):
+        copy_blocks([block], view)
+    return evolve(got, data=target.flush_staging(views))
 
 
 def split_by_staged_bytes(requests: Sequence[Request[T]]) -> list[list[Request[T]]]:
@@ -301,14 +302,13 @@ def make_stale_view_error(got: GotGroup) -> CallFailed:
     return CallFailed(Failed(refusal, definite=True))
 
 
-def verify_checksums(value: Any) -> GotGroup:
+def verify_checksums(got: GotGroup) -> GotGroup:
     """Verify each block of a `GotGroup` against its checksum, and return the group.
 
     If all blocks were read, the state machine has already compared the checksums with the manifest
     hash (BYTES-1). Raises CallFailed (`Corrupt`) on a mismatch, and TierRefused for a checksum
     algorithm that is not available here.
     """
-    got = _make_result_type_check(GotGroup)(value)
     if not got.data or type(got.data) is VerifiedPayload:
         return got
     sums = compute_checksums(got.checksum, got.data)

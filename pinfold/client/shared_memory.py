@@ -8,7 +8,7 @@ these reads to the node later, because the node would otherwise treat the hottes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from mmap import mmap
 from typing import Any, TypeVar, cast
@@ -20,9 +20,10 @@ from pinfold.client.calls import Request
 from pinfold.client.loop import Loop
 from pinfold.core.answers import Route
 from pinfold.core.client import routes
-from pinfold.core.client.calls import GetGroup, GotGroup
+from pinfold.core.client.calls import GetGroup, GotGroup, Op
 from pinfold.core.client.get import needs_pin
 from pinfold.core.ids import Peer, Tier
+from pinfold.core.runs import find_stretches
 from pinfold.gil import is_gil_contended, should_keep_gil
 from pinfold.transport.buffers import (
     POOLED_BYTES_MIN,
@@ -37,6 +38,8 @@ BlockPieces = list[list[memoryview]]
 Hashed = tuple[tuple[Buffer, ...], tuple[int, ...]]
 """Blocks and their checksums."""
 BlockReader = Callable[[BlockPieces, str], Hashed]
+Location = tuple[Slab, Peer, SlabEntry]
+"""A node's shared memory, the node's address, and a chunk in that memory."""
 
 
 class LocalReader:
@@ -50,60 +53,33 @@ class LocalReader:
 
         Even if the result is None, the request's `target` may have been written to.
         """
-        if type(request.op) is not GetGroup:
-            return None
-        if (
-            request.target is not None
-            and (got := self._read_from_device(request.op, request.target)) is not None
-        ):
-            return cast(T, got)
-        result = self._read_shared_memory(request.op, partial(_copy_blocks, request.target))
-        if result is not None and request.target is not None:
-            result[0].data = request.target.flush_staging(result[0].data)
-        return cast(T | None, result and result[0])
+        return self.read_many([request])[0] if type(request.op) is GetGroup else None
 
     def read_many(self, requests: Sequence[Request[T]]) -> list[T | None]:
         """Like `read`. Beside a busy thread, copy adjacent groups together, then verify each."""
-        if len(requests) < 2 or not is_gil_contended():
-            return list(map(self.read, requests))
-        copies: list[tuple[memoryview, memoryview]] = []
-        steps: list[Callable[[], Any]] = [self._plan_read(request, copies) for request in requests]
-        copy_merging_neighbors(copies)
-        return [finish() for finish in steps]
+        slabs = self._list_slabs()
+        has_device = self._loop.device is not None
+        if not (slabs or has_device):
+            return [None] * len(requests)
+        locations = [self._locate(slabs, request.op) for request in requests]
+        is_merging = len(requests) > 1 and is_gil_contended()
+        copied = _copy_large_blocks_together(requests, locations) if is_merging else {}
+        results: list[Any] = []
+        for position, request in enumerate(requests):
+            got = self._read_from_device(request) if has_device else None
+            if got is None and (location := locations[position]):
+                got = _read_location(location, request, copied.get(position))
+            results.append(got)
+        self._record_reads(results)
+        return results
 
-    def _plan_read(
-        self, request: Request[T], copies: list[tuple[memoryview, memoryview]]
-    ) -> Callable[[], T | None]:
-        """Add a read of one large block to `copies`. Return the function that completes it."""
-        op = request.op
-        views = request.target.views if request.target else ()
-        read_alone = partial(self.read, request)
-        if (
-            type(op) is not GetGroup
-            or op.blocks
-            or len(views) != 1
-            or should_keep_gil(len(views[0]))
-        ):
-            return read_alone
-        if (found := next(self._find_entries(op), None)) is None:
-            return read_alone
-        _, slab, entry = found
-        sources = [slab.data[start:end] for pieces in entry.blocks for start, end in pieces]
-        if list(map(len, sources)) != [len(views[0])]:
-            return read_alone
-        copies.append((sources[0], views[0]))
-
-        def verify() -> T | None:
-            got = self._read_entry(
-                *found, op, lambda _, name: (views, compute_checksums(name, views))
-            )
-            return read_alone() if got is None else cast(T, got)
-
-        return verify
-
-    def _read_from_device(self, op: GetGroup, target: ReadTarget) -> GotGroup | None:
+    def _read_from_device(self, request: Request[Any]) -> GotGroup | None:
         """Read device to device, from an HBM tier in this process."""
         device = self._loop.device
+        op = request.op
+        target = request.target
+        if type(op) is not GetGroup or target is None:
+            return None
         if device is None or not target.is_on_device or self._loop.config.calls_per_s:
             return None
         resident = device.tier.find_newest_instance(op.group)
@@ -119,7 +95,6 @@ class LocalReader:
             resident, [block.parts for block in target.blocks], target.streams
         ):
             return None
-        self._loop.record_local_read(device.address, copy)
         route = Route(
             op.group,
             copy,
@@ -147,30 +122,40 @@ class LocalReader:
     def _read_shared_memory(
         self, op: GetGroup, read_blocks: BlockReader
     ) -> tuple[GotGroup, Callable[[], bool]] | None:
-        for address, slab, entry in self._find_entries(op):
-            if (got := self._read_entry(address, slab, entry, op, read_blocks)) is not None:
-                return got, partial(slab.is_still_valid, entry)
-        return None
+        location = self._locate(self._list_slabs(), op)
+        if location is None or (got := _read_slab_entry(*location, op, read_blocks)) is None:
+            return None
+        self._record_reads([got])
+        slab, _, entry = location
+        return got, partial(slab.is_still_valid, entry)
 
-    def _find_entries(self, op: GetGroup) -> Iterator[tuple[Peer, Slab, SlabEntry]]:
+    def _list_slabs(self) -> Sequence[tuple[Peer, Slab]]:
         shared = self._loop.shared_memory
-        if not shared or needs_pin(op) or self._loop.config.calls_per_s:
-            return
+        if not shared or self._loop.config.calls_per_s:
+            return ()
         if shared.reader_cache is None:
             shared.reader_cache = _open_shared_memory_slabs(shared)
-        for address, slab in shared.reader_cache:
+        slabs: Sequence[tuple[Peer, Slab]] = shared.reader_cache
+        return slabs
+
+    def _locate(self, slabs: Sequence[tuple[Peer, Slab]], op: Op) -> Location | None:
+        if type(op) is not GetGroup or needs_pin(op):
+            return None
+        for address, slab in slabs:
             if op.near in ("", slab.node):
                 entry = slab.find_entry(op.group)
                 if entry is not None and self._is_current(entry):
-                    yield address, slab, entry
+                    return slab, address, entry
+        return None
 
-    def _read_entry(
-        self, address: Peer, slab: Slab, entry: SlabEntry, op: GetGroup, read_blocks: BlockReader
-    ) -> GotGroup | None:
-        got = _read_slab_entry(slab, address, entry, op, read_blocks)
-        if got is not None:
-            self._loop.record_local_read(address, entry.copy, entry.first_block)
-        return got
+    def _record_reads(self, results: Sequence[GotGroup | None]) -> None:
+        """Record one read for each stretch of consecutive chunks."""
+        read = {position: got.route for position, got in enumerate(results) if got is not None}
+        for positions in find_stretches(read):
+            first = read[positions[0]]
+            self._loop.record_local_read(
+                first.address, first.copy, first.first_block, len(positions)
+            )
 
     def _is_current(self, entry: SlabEntry) -> bool:
         state = self._loop.machine.state
@@ -189,15 +174,59 @@ def _open_shared_memory_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, S
     return tuple(slabs)
 
 
+def _copy_large_blocks_together(
+    requests: Sequence[Request[Any]], locations: Sequence[Location | None]
+) -> dict[int, memoryview]:
+    """Copy the groups that have one large block, and return their targets by position."""
+    copies: dict[int, tuple[memoryview, memoryview]] = {}
+    for position, (request, location) in enumerate(zip(requests, locations, strict=True)):
+        if location and request.target:
+            slab, _, entry = location
+            sources = [slab.data[start:end] for pieces in entry.blocks for start, end in pieces]
+            size = len(sources[0])
+            if (
+                len(sources) == 1
+                and request.target.has_views_of([size])
+                and not should_keep_gil(size)
+            ):
+                copies[position] = sources[0], request.target.views[0]
+    copy_merging_neighbors(list(copies.values()))
+    return {position: target for position, (_, target) in copies.items()}
+
+
+def _read_location(
+    location: Location, request: Request[Any], copied: memoryview | None
+) -> GotGroup | None:
+    """Read one group. If its block was already `copied`, copy it again only after a mismatch."""
+    op = cast(GetGroup, request.op)
+    target = request.target
+    if copied is not None:
+        if got := _read_slab_entry(*location, op, lambda _, name: _view_blocks([[copied]], name)):
+            return got
+    got = _read_slab_entry(*location, op, partial(_copy_blocks, target))
+    if got is not None and target is not None and not target.views:
+        got.data = target.flush_staging(got.data)
+    return got
+
+
 def _copy_blocks(target: ReadTarget | None, blocks: BlockPieces, checksum: str) -> Hashed:
-    sizes = [sum(map(len, pieces)) for pieces in blocks]
-    if target is None and max(sizes) < POOLED_BYTES_MIN:
-        data = tuple(map(b"".join, blocks))
-        return data, compute_checksums(checksum, data)
-    if target is not None and target.describe_size_mismatch(sizes):
+    sizes = []
+    sources: list[memoryview] = []
+    for pieces in blocks:
+        sizes.append(sum(map(len, pieces)))
+        sources += pieces
+    if target is None:
+        if max(sizes) < POOLED_BYTES_MIN:
+            data = tuple(map(b"".join, blocks))
+            return data, compute_checksums(checksum, data)
+        views = tuple(map(allocate_buffer, sizes))
+    elif target.has_views_of(sizes):
+        views = target.views
+    elif target.describe_size_mismatch(sizes):
         return (), ()
-    views = tuple(map(allocate_buffer, sizes)) if target is None else target.make_views(sizes)
-    sources = [piece for pieces in reversed(blocks) for piece in reversed(pieces)]
+    else:
+        views = target.make_views(sizes)
+    sources.reverse()
     checksums = fill_and_compute_checksums(checksum, views, partial(_fill_from, sources))
     return views if target else tuple([view.toreadonly() for view in views]), checksums
 
@@ -229,19 +258,28 @@ def _read_slab_entry(
     """
     count = len(entry.blocks)
     blocks = op.blocks or tuple(range(count))
-    if min(blocks) < 0 or max(blocks) >= count:
-        return None
+    expected = entry.checksums
+    if op.blocks:
+        if min(blocks) < 0 or max(blocks) >= count:
+            return None
+        expected = tuple([entry.checksums[block] for block in blocks])
     memory = slab.data
     data, checksums = read_blocks(
         [[memory[start:end] for start, end in entry.blocks[block]] for block in blocks],
         entry.checksum,
     )
-    expected = tuple([entry.checksums[block] for block in blocks])
     if checksums != expected or not slab.is_still_valid(entry):
         return None
-    size = sum([end - start for pieces in entry.blocks for start, end in pieces])
     route = Route(
-        op.group, entry.copy, slab.node, address, Tier.DRAM, 0, entry.manifest, count, size
+        op.group,
+        entry.copy,
+        slab.node,
+        address,
+        Tier.DRAM,
+        0,
+        entry.manifest,
+        count,
+        entry.size_bytes,
     )
     route.run = entry.run
     route.first_block = entry.first_block
