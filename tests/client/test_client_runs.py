@@ -103,6 +103,46 @@ def test_reads_return_only_their_chunk(cache, chain):
     assert cache.await_readable(key).outcome == "readable"
 
 
+def test_batch_fills_each_kind_of_buffer_around_a_miss(cache, chain):
+    keys = [*chain[1:3], *make_chain(1), *chain[3:7], chain[0], chain[0]]
+    whole = [bytearray(2 * BLOCK + number % 2) for number in range(len(keys))]
+    buffers = list(whole)
+    buffers[4] = [memoryview(whole[4])[:BLOCK], memoryview(whole[4])[BLOCK:]]
+    results = cache.get_into_many(zip(keys, buffers, strict=True))
+    assert results.pop(2).refusal.reason == "UnknownGroup"
+    del keys[2], whole[2]
+    assert [got.group for got in results] == list(map(group_id, keys))
+    assert [each[: 2 * BLOCK] for each in whole] == [b"".join(make_blocks(key)) for key in keys]
+
+
+def test_list_of_one_cell_labels_results_and_refuses_other_labels(cells):
+    with pinfold.connect(f"main={cells.cells['c1'].endpoint}") as cache:
+        store(cache, keys := make_chain(4), node="main/n2")
+        pinned = cache.pin_prefix(keys)
+        routes = [*pinned.routes, *[got.route for got in cache.load_prefix(keys)]]
+        assert {(route.cell, route.node) for route in routes} == {("main", "main/n2")}
+        for hold in pinned.holds:
+            assert hold.cell == cache.unpin_cache(hold).hold.cell == "main"
+        assert all("cell main: " in str(miss) for miss in cache.get_many(make_chain(2)))
+        with pytest.raises(CallFailed, match="other is not in the cell list"):
+            cache.put_cache(keys[0], make_blocks(keys[0]), node="other/n2")
+
+
+def test_load_takes_each_run_from_the_cell_that_has_it(cells):
+    keys = make_chain(8)
+    for name, start in (("c1", 0), ("c2", 4)):
+        with pinfold.connect(cells.cells[name].endpoint) as cache:
+            store(cache, keys[: start + 4], start)
+    with pinfold.connect(cells.endpoint, cell_wait_ms=10_000) as cache:
+        assert load(cache, make_chain(1, keys)) == 8
+        assert [got.route.cell for got in cache.get_many(keys)] == ["c1"] * 4 + ["c2"] * 4
+
+
+def test_unknown_degradation_names_the_modes():
+    with pytest.raises(ValueError, match="one of error, recompute"):
+        pinfold.connect("tcp://127.0.0.1:1", degradation="recomptue")
+
+
 def test_holds_and_evictions_act_on_the_whole_run(cache, chain):
     assert load(cache, chain) == 9
     pinned = cache.pin_cache(chain[5])

@@ -318,8 +318,9 @@ def _record_call_result(
             application.pins += (item.hold,)
     if isinstance(value, PutDone):
         application.stored += (value.copy,)
-    if isinstance(value, GotGroup):
-        application.reads += ((value.group, value.blocks, value.checksums),)
+    for got in value if isinstance(value, tuple) else (value,):
+        if isinstance(got, GotGroup):
+            application.reads += ((got.group, got.blocks, got.checksums),)
 
 
 def _check_outcome_is_listed(
