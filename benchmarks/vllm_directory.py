@@ -32,7 +32,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.compatibility.releases import COMMITS, ROOT, extract_release, run_python
 from tests.engines.modelless import Model, start_modelless_engine
 
-RATIO_MAX: Final = 0.6
+RATIO_MAX: Final = 0.35
 SCALE: Final = 256
 SCALED_GIB: Final = 2**30 // SCALE
 ROUNDS: Final = 5
