@@ -25,7 +25,7 @@ class RequestBatch(Generic[T]):
     `local` has the result of each request that this host's memory has served, and otherwise None.
     """
 
-    def __init__(self, requests: Sequence[Request[T]], local: Sequence[T | None]) -> None:
+    def __init__(self, requests: Sequence[Request[T]], local: list[T | None]) -> None:
         self.results = cast("list[T | CallFailed]", list(local))
         positions = [position for position, got in enumerate(local) if got is None]
         self._remote = [requests[position] for position in positions]

@@ -252,7 +252,7 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
 
 def _copy_to_target(target: ReadTarget, got: GotGroup) -> GotGroup:
     verify_checksums(got)
-    data = list(map(memoryview, got.data))
+    data = [memoryview(block) for block in got.data]
     sizes = list(map(len, data))
     if not target.has_views_of(sizes) and (mismatch := target.describe_size_mismatch(sizes)):
         raise ValueError(mismatch)

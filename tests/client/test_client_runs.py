@@ -133,7 +133,7 @@ def test_load_takes_each_run_from_the_cell_that_has_it(cells):
     for name, start in (("c1", 0), ("c2", 4)):
         with pinfold.connect(cells.cells[name].endpoint) as cache:
             store(cache, keys[: start + 4], start)
-    with pinfold.connect(cells.endpoint, cell_wait_ms=10_000) as cache:
+    with pinfold.connect(cells.endpoint, cell_wait_ms=2_000) as cache:
         assert load(cache, make_chain(1, keys)) == 8
         assert [got.route.cell for got in cache.get_many(keys)] == ["c1"] * 4 + ["c2"] * 4
 

@@ -290,7 +290,11 @@ class CellLocalReader:
             return self._read_from_cell(cell, requests)
         for cell, batch in groupby(requests, self._find_cell):
             part = list(batch)
-            results += self._read_from_cell(cell, part) if cell else [None] * len(part)
+            if cell is None:
+                results += [None] * len(part)
+            else:
+                read = self._read_from_cell(cell, part)
+                results += read
         return results
 
     def _read_from_cell(self, cell: Cell, requests: Sequence[calls.Request[T]]) -> list[T | None]:
