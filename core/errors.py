@@ -15,7 +15,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from attrs import define
+from attrs import define, field
 
 
 class Retry(IntEnum):
@@ -149,6 +149,22 @@ the same sequence number, so a command that was applied must never get one of th
 FOREIGN: Final = ReasonInfo(False, _NEVER, 1, "a reason that this version does not know")
 
 
+@define(frozen=True)
+class SplitPart:
+    """Consecutive chunks of a refused run. Cached ones are put singly, and the others as a run."""
+
+    chunks: int
+    is_cached: bool = False
+
+
+@define(frozen=True)
+class Split:
+    """How to divide a refused run: into `parts`, or else into runs of at most `longest` chunks."""
+
+    longest: int = 0
+    parts: tuple[SplitPart, ...] = ()
+
+
 @define
 class Refusal:
     """Why a call failed.
@@ -163,6 +179,9 @@ class Refusal:
     check: str = ""
     holder: str = ""
     retry_after_ms: int = 0
+    # This is `added_field(None)`, whose module imports this one.
+    split: Split | None = field(default=None, metadata={"added": True}, repr=False)
+    """For `SplitRun`, the shorter runs to store instead."""
 
     @property
     def info(self) -> ReasonInfo:

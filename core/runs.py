@@ -24,11 +24,11 @@ RECOMMENDED_RUN: Final = 32
 RUNS_IN_MEMORY: Final = 16
 """A run takes at most 1/N of a node's memory."""
 TOO_LONG: Final = "run_length"
-"""The check of a `SplitRun` refusal whose `holder` is the greatest length that would fit."""
+"""The check of a `SplitRun` refusal of a run that does not fit."""
 OVERLAPS: Final = "run_overlap"
-"""The check of a `SplitRun` refusal whose `holder` has a digit per chunk: 1 if it is cached."""
+"""The check of a `SplitRun` refusal of a run with chunks that are already cached."""
 MIXED_REUSE: Final = "run_reuse"
-"""Likewise, with digits that alternate between 0 and 2 where the expected reuse changes."""
+"""The check of a `SplitRun` refusal of a run whose chunks differ in their expected reuse."""
 
 
 def compute_run_id(members: Sequence[GroupId], manifests: bytes) -> GroupId:

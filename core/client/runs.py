@@ -9,8 +9,8 @@ A copy of a run's head is an internal put, whose carrier is an internal get of t
 
 from __future__ import annotations
 
-from itertools import chain, groupby
-from operator import attrgetter, itemgetter
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Final, cast
 
 from pinfold.core import answers, runs
@@ -19,7 +19,7 @@ from pinfold.core.client.call_lifecycle import finish_call, take_riders
 from pinfold.core.client.calls import Done, Failed, GetGroup, GotGroup, Op, PutDone, PutGroup
 from pinfold.core.client.rpc import Completion, StepContext
 from pinfold.core.client.state import CallRecord, SessionPhase
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, Split, SplitPart
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, Tier, manifest_hash
 
@@ -116,17 +116,24 @@ def try_split(ctx: StepContext, record: CallRecord, refusal: Refusal) -> bool:
     if not is_crowded and reason not in ("SplitRun", "TooLarge", "BadRequest"):
         return False
     riders = take_riders(ctx, record)
-    has_digits = refusal.check in (runs.OVERLAPS, runs.MIXED_REUSE) and len(refusal.holder) == count
-    if has_digits and ("1" in refusal.holder or "02" in refusal.holder):
-        for digit, part in groupby(zip(refusal.holder, riders, strict=True), itemgetter(0)):
-            start_puts(ctx, [rider for _, rider in part], 1 if digit == "1" else count)
+    split = refusal.split or Split()
+    if _is_divided(split, count):
+        remaining = iter(riders)
+        for part in split.parts:
+            start_puts(ctx, list(islice(remaining, part.chunks)), 1 if part.is_cached else count)
         return True
     length = count // 2
     if reason in ("SplitRun", "BadRequest"):  # an older directory takes a run for a bad request
-        length = max(1, min(count - 1, int(refusal.holder) if refusal.holder.isdecimal() else 1))
+        length = max(1, min(count - 1, split.longest))
         ctx.state.run_limit = _get_limit_scope(riders[0].op), length, ctx.now + LIMIT_MS
     start_puts(ctx, riders, length)
     return True
+
+
+def _is_divided(split: Split, count: int) -> bool:
+    """Whether the parts cover a run of `count` chunks, and none of them is that run again."""
+    lengths = [part.chunks for part in split.parts]
+    return sum(lengths) == count and min(lengths) > 0 and split.parts != (SplitPart(count),)
 
 
 def on_carrier_ended(ctx: StepContext, record: CallRecord, completion: Completion) -> None:

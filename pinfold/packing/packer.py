@@ -4,9 +4,9 @@
     data = packer.encode(command)            # the same bytes as msgpack of `plain.pack(command)`
     packer.decode(data)                      # accepts and rejects the same input as `plain.unpack`
 
-`core/plain.py` defines the format. Here msgspec validates types, lengths, enums and names in C, and
-a function generated once per class builds the objects. The generated code is derived only from
-class definitions, never from input data.
+`core/plain.py` defines the format, and `splits.py` its one exception. Here msgspec validates types,
+lengths, enums and names in C, and a function generated once per class builds the objects. The
+generated code is derived only from class definitions, never from input data.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ import attrs
 import msgspec
 
 from pinfold.core import plain
+from pinfold.core.errors import Refusal
 from pinfold.core.ids import Layout
 from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, StoredRecord, serialized_fields
+from pinfold.packing import splits
 
 # msgspec raises a ValueError for its own errors and for invalid UTF-8, and so does a field
 # validator.
@@ -244,6 +246,8 @@ _SCALAR_SCHEMAS: Final = {
 def _get_schema(hint: Any, dialect: Dialect) -> _Schema:
     hint = plain.unwrap_newtype(hint)
     schema = _build_schema(hint, dialect)
+    if hint is Refusal:
+        return _add_released_form_of_splits(schema, dialect)
     if dialect is Dialect.PROTOCOL_8 and any(
         hasattr(kind, "for_protocol_8") for kind in plain.union_members(hint) or [hint]
     ):
@@ -255,6 +259,19 @@ def _get_schema(hint: Any, dialect: Dialect) -> _Schema:
             schema.build,
         )
     return schema
+
+
+def _add_released_form_of_splits(schema: _Schema, dialect: Dialect) -> _Schema:
+    convert = splits.add_digits if dialect is Dialect.TOLERANT else splits.replace_with_digits
+
+    def emit_pack(builder: _FunctionBuilder, value: str) -> str:
+        refusal = builder.emit_type_check(value, Refusal)
+        return schema.pack(builder, builder.format_call(convert, refusal))
+
+    def emit_build(builder: _FunctionBuilder, value: str) -> str:
+        return builder.format_call(splits.remove_digits, schema.build(builder, value))
+
+    return _Schema(schema.raw_type, emit_pack, emit_build)
 
 
 def _downgrade_to_protocol_8(value: Any) -> Any:

@@ -15,7 +15,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, members, migration, quotas
 from pinfold.core.directory.records.indexes import iter_ids_greater_than
 from pinfold.core.directory.state import DirectoryState
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, Split, SplitPart
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_RUN, SLOT_BYTES, WRITING, GroupId, NodeName, chunk_ids, shard_of
 from pinfold.core.limits import limits_of
@@ -55,12 +55,13 @@ def check_run(ctx: StepContext, body: Create) -> Refusal | None:
         return Refusal("BadRequest", "the chunk IDs do not match the key", check="group_id")
     longest = _compute_longest_run(ctx, body)
     if len(spec.members) > longest:
-        return Refusal("SplitRun", check=runs.TOO_LONG, holder=str(longest))
+        return Refusal("SplitRun", check=runs.TOO_LONG, split=Split(longest))
     if body.head_of is None and members.list_overlapping_groups(state, spec):
         found = [find_existing_group(state, chunk) for chunk in spec.members]
         if any(group not in (None, spec.group) for group in found):
-            digits = "".join(["0" if group is None else "1" for group in found])
-            return Refusal("SplitRun", check=runs.OVERLAPS, holder=digits)
+            stretches = groupby(found, lambda group: group is not None)
+            parts = [SplitPart(len(list(each)), is_cached) for is_cached, each in stretches]
+            return Refusal("SplitRun", check=runs.OVERLAPS, split=Split(parts=tuple(parts)))
     return _check_equal_reuse(state, spec) if body.head_of is None else None
 
 
@@ -70,12 +71,12 @@ def _check_equal_reuse(state: DirectoryState, spec: Spec) -> Refusal | None:
         return None
     missed = takewhile(state.announced.__contains__, spec.members)
     bonuses = [state.announced[chunk].reuse_bonus for chunk in missed]
-    parts = [len(list(part)) for _, part in groupby(bonuses)]
-    if len(parts) < 2:
+    lengths = [len(list(part)) for _, part in groupby(bonuses)]
+    if len(lengths) < 2:
         return None
-    digits = "".join(["02"[at % 2] * length for at, length in enumerate(parts)])
-    holder = digits.ljust(len(spec.members), digits[-1])
-    return Refusal("SplitRun", check=runs.MIXED_REUSE, holder=holder)
+    lengths[-1] += len(spec.members) - len(bonuses)  # the chunks that no lookup has announced
+    split = Split(parts=tuple(map(SplitPart, lengths)))
+    return Refusal("SplitRun", check=runs.MIXED_REUSE, split=split)
 
 
 def _is_head_of_staying_run(state: DirectoryState, spec: Spec, run_id: GroupId) -> bool:

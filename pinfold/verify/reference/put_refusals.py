@@ -118,13 +118,12 @@ def refuse_run(call: Call, put: Create) -> Causes:
 
 
 def check_overlap_names_cached_chunks(call: Call, refusal: Refusal) -> None:
-    """REFUSE-2: the refusal of an overlapping run has a digit per chunk: 1 if the chunk exists."""
-    existing = _list_existing_groups(call)
-    digits = "".join("1" if each else "0" for each in existing)
+    """REFUSE-2: the refusal of an overlapping run says which of its chunks exist."""
+    existing = list(map(bool, _list_existing_groups(call)))
+    parts = refusal.split.parts if refusal.split else ()
+    named = [part.is_cached for part in parts for _ in range(part.chunks)]
     require(any(existing), "REFUSE-2", "a run is split, but overlaps no group")
-    require(
-        refusal.holder == digits, "REFUSE-2", f"a run overlaps at {digits}, not {refusal.holder}"
-    )
+    require(named == existing, "REFUSE-2", f"a run overlaps at {existing}, not {named}")
 
 
 def _list_existing_groups(call: Call) -> list[GroupId | None]:

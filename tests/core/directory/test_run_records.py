@@ -4,7 +4,7 @@ import pytest
 
 from pinfold.core import answers, commands, runs
 from pinfold.core.directory import invariants
-from pinfold.core.errors import InvariantViolation
+from pinfold.core.errors import InvariantViolation, Split, SplitPart
 from pinfold.core.events import ForTenant
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, State
@@ -95,10 +95,11 @@ def test_chunk_in_a_run_is_unknown_to_other_tenants(world, kind):
 
 
 def test_refusal_says_how_to_split(world):
-    assert world.expect_refusal(make_create("ABCDEFG"), "SplitRun").holder == "6"
+    assert world.expect_refusal(make_create("ABCDEFG"), "SplitRun").split == Split(longest=6)
     put_run(world, "BC")
     world.create("E")
-    assert world.expect_refusal(make_create("ABCDE"), "SplitRun").holder == "01101"
+    parts = SplitPart(1), SplitPart(2, is_cached=True), SplitPart(1), SplitPart(1, is_cached=True)
+    assert world.expect_refusal(make_create("ABCDE"), "SplitRun").split == Split(parts=parts)
 
 
 def test_put_joins_the_write_of_a_run(world):
@@ -194,7 +195,7 @@ def test_run_never_reaches_an_older_node(world):
     del world.run_slots[N2]
     world.send_inventory(N2)
     for more in {"node": ""}, {"node": N2}, {"copies": 2}:
-        assert world.expect_refusal(make_create("AB", **more), "SplitRun").holder == "0"
+        assert world.expect_refusal(make_create("AB", **more), "SplitRun").split == Split(longest=0)
     put_run(world, "AB")
     for body in commands.Move(B, N2), commands.Replicate(B, N2), commands.Replicate(B, ""):
         world.expect_refusal(body, "NodeNotReady")
