@@ -3,7 +3,8 @@
     Exists --> replicate to a reachable node --readable--> create again, which finds the replica
                         '--the transfer fails--> evict --> create again, which writes the group
 
-These are ordinary commands, so the tenant's permissions and limits, and all holds, apply.
+These are ordinary commands, so the tenant's permissions and limits, and all holds, apply. A put
+evicts only what it writes again. Otherwise it ends like any put of an existing group.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from pinfold.core.client.call_lifecycle import (
     pause_call,
     release_call_resources,
 )
+from pinfold.core.client.calls import PutGroup
 from pinfold.core.client.replica_choice import is_out_of_reach
 from pinfold.core.client.rpc import Completion, StepContext
 from pinfold.core.client.sequencing import queue_command
@@ -34,6 +36,8 @@ def _compute_spare_ms(ctx: StepContext, record: CallRecord) -> int:
 
 def try_relocate(ctx: StepContext, record: CallRecord, route: answers.Route) -> bool:
     """Start the relocation if it is needed. A put gives up early enough to succeed without it."""
+    if isinstance(record.op, PutGroup) and record.op.begun is not None:
+        return False  # a seal has no blocks to write, if its next `Create` should start a write
     spare_ms = _compute_spare_ms(ctx, record)
     if not is_out_of_reach(ctx, route) or record.waits >= TRIES_MAX or spare_ms <= 0:
         return False
@@ -41,6 +45,15 @@ def try_relocate(ctx: StepContext, record: CallRecord, route: answers.Route) -> 
     body = Replicate(route.group, NodeName(""), min(TRANSFER_MS, spare_ms))
     queue_command(ctx, record.call, "relocate", body)
     return True
+
+
+def _must_keep_group(route: answers.Route, answer: object) -> bool:
+    """Whether the transfer has failed, and an eviction would remove more than this put writes."""
+    if isinstance(answer, answers.Refused):
+        return answer.refusal.reason == "LastReadable"
+    # Release 0.5 ignores `for_rewrite`, so the client rules out what the route shows.
+    has_failed = isinstance(answer, answers.Awaited) and answer.outcome == "gone"
+    return has_failed and bool(route.run or route.replicas)
 
 
 def advance_relocation(ctx: StepContext, record: CallRecord, completion: Completion) -> bool:
@@ -52,10 +65,14 @@ def advance_relocation(ctx: StepContext, record: CallRecord, completion: Complet
     if isinstance(answer, answers.ReplicaAccepted) or outcome == "timeout":
         copy = (completion.message if outcome else completion.answer).copy
         long_poll_for_copy_condition(ctx, record, "readable", route.group, copy)
+    elif _must_keep_group(route, answer):
+        record.waits = TRIES_MAX
+        return True
     elif outcome == "gone":
         # The epoch protects a group that another put has written again in the meantime.
         record.unsure = True
-        queue_command(ctx, record.call, "relocate", Evict(route.group, route.epoch))
+        eviction = Evict(route.group, route.epoch, for_rewrite=True)
+        queue_command(ctx, record.call, "relocate", eviction)
     elif (
         isinstance(answer, answers.Refused)
         and _compute_spare_ms(ctx, record) > ctx.config.backoff_ms << record.waits

@@ -110,7 +110,9 @@ class Writer:
         if missing:
             raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
         sums = tuple([self._checksums[index] for index in range(len(self.spec.sizes))])
-        return PutGroup(self.spec, sums, keep_pin=self._keep_pin, begun=self._begun)
+        return PutGroup(
+            self.spec, sums, request=self.spec.request, keep_pin=self._keep_pin, begun=self._begun
+        )
 
     def abort(self) -> None:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""

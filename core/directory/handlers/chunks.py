@@ -59,6 +59,8 @@ def _evict_everywhere(ctx: StepContext, body: Evict, main: GroupId) -> ItemAnswe
         return Refusal("UnknownGroup", check="known")
     groups = [state.groups[each] for each in members.list_groups_with_chunk(state, body.group)]
     others = [group for group in groups if group.id != main and is_live_group(group)]
+    if body.for_rewrite and (others or main != body.group):
+        return migration.NOT_REWRITABLE
     if not body.wait:
         for group in others:
             # A write beside the main group, such as a head copy, is aborted instead.

@@ -62,7 +62,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     automatic = balancing.automatic_replicas_of(state, group.id)
     lasting = [copy for copy in readable if copy not in automatic]
     if len(lasting) >= body.copies:
-        replicas.raise_wanted_copies(ctx, group, body.copies)
+        replicas.promise_copies(ctx, group, body.copies)
         return ReplicaAccepted(group.id, lasting[-1].id, ctx.next_revision(), enough=True)
     source = min(readable, key=lambda copy: copy.role).node
     cut_off = health.list_nodes_unable_to_reach_source(state, source)

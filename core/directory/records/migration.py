@@ -7,6 +7,7 @@ and the order is sent after that commit.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from pinfold.core.answers import (
     EvictAccepted,
@@ -43,6 +44,9 @@ from pinfold.core.ids import (
 
 Admit = Callable[[StepContext, Spec], Refusal | None]
 """The last check of a transfer that a client has requested."""
+NOT_REWRITABLE: Final = Refusal(
+    "LastReadable", "one put cannot restore other chunks or promised copies", check="for_rewrite"
+)
 
 
 def handle_move(ctx: StepContext, body: Move, admit: Admit | None = None) -> ItemAnswer | Refusal:
@@ -279,6 +283,8 @@ def handle_evict(ctx: StepContext, body: Evict) -> ItemAnswer | Refusal:
     group = ctx.find_group_visible_to_tenant(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
+    if body.for_rewrite and group.wanted_copies > 1:
+        return NOT_REWRITABLE
     refusal = try_evict_group(ctx, group, Reason.EVICTED, body.expected_epoch)
     if refusal is None:
         ctx.increment_counter("evictions_asked")

@@ -25,7 +25,7 @@ from pinfold.core.directory.records.migration import (
     make_incoming_copy,
     try_transfer,
 )
-from pinfold.core.directory.records.table import On
+from pinfold.core.directory.records.table import READABLE, On
 from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Group
 from pinfold.core.errors import Refusal
@@ -107,6 +107,33 @@ def raise_wanted_copies(ctx: StepContext, group: Group, copies: int) -> None:
     if copies > group.wanted_copies:
         facts = gather_transition_inputs(ctx, group, NULL_COPY, wanted_copies=copies)
         try_transition(ctx, group, On.PROMISE, NULL_COPY, facts)
+
+
+def promise_copies(ctx: StepContext, group: Group, copies: int) -> None:
+    """Promise copies of a group's chunks, also in the other groups that lookups may prefer."""
+    raise_wanted_copies(ctx, group, copies)
+    for other in _list_sealed_overlaps(ctx, group):
+        if len(other.spec.members) <= len(group.spec.members):
+            raise_wanted_copies(ctx, other, copies)
+
+
+def inherit_promises(ctx: StepContext, group: Group) -> None:
+    """Give a newly sealed group, such as a head, the promises of the runs that it stands in for.
+
+    Its writer may never request the copies, and eviction removes those runs first.
+    """
+    promises = [
+        other.wanted_copies
+        for other in _list_sealed_overlaps(ctx, group)
+        if len(other.spec.members) >= len(group.spec.members)
+    ]
+    raise_wanted_copies(ctx, group, max(promises, default=1))
+
+
+def _list_sealed_overlaps(ctx: StepContext, group: Group) -> list[Group]:
+    state = ctx.state
+    others = [state.groups[each] for each in members.list_overlapping_groups(state, group.spec)]
+    return [other for other in others if other.state in READABLE]
 
 
 def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Refusal:

@@ -12,7 +12,7 @@ from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.policy import redundancy
-from pinfold.core.directory.records import capacity, migration, overlap
+from pinfold.core.directory.records import capacity, migration, overlap, replicas
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
     list_copies_after,
@@ -209,7 +209,10 @@ def _on_write_verified(
         overlap.remove_groups(ctx, conflicts)
     facts = Facts(ctx.revision + 1, ctx.now)
     facts.manifest = manifest
-    return try_transition(ctx, group, ON_SEALED, copy, facts)
+    refusal = try_transition(ctx, group, ON_SEALED, copy, facts)
+    if refusal is None and ctx.state.run_count:
+        replicas.inherit_promises(ctx, ctx.state.groups[group.id])
+    return refusal
 
 
 def _update_tier_hint(ctx: StepContext, copy: Copy, tier: Tier) -> None:

@@ -22,6 +22,7 @@ from pinfold.verify.reference.view import (
     list_readable,
     map_contents,
     require,
+    stands_in_for,
 )
 
 
@@ -67,7 +68,7 @@ def _compare_live_group(model: ModelState, new: Described, view: View, request: 
         _compare_same_content(model, new, view, request)
     elif entry.write and not entry.content:
         check_write_seals_its_own_copy(entry, new)
-        model.update_entry(key, content=new.manifest)
+        model.update_entry(key, content=new.manifest, copies=_count_owed_copies(model, new, view))
     else:
         _adopt_content(model, entry, new, view)
     if new.spec.members and key not in model.offers:
@@ -182,6 +183,15 @@ def check_purged_content_stays_away(model: ModelState, group: Described, copy: C
 
 
 # Updates of the model.
+
+
+def _count_owed_copies(model: ModelState, sealed: Described, view: View) -> int:
+    """Return the copies that were promised for a newly sealed group's chunks."""
+    return max(
+        entry.copies
+        for key, entry in model.entries.items()
+        if view.is_live(key) and stands_in_for(sealed, view.groups[key])
+    )
 
 
 def _note_gaps_in_chains(model: ModelState, changed: list[GroupId], view: View) -> None:

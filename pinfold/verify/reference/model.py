@@ -24,7 +24,7 @@ from pinfold.verify.reference.hold_changes import compare_holds
 from pinfold.verify.reference.holds import CommandId, Holds
 from pinfold.verify.reference.state import AwaitedCopy, Entry, Host, ModelState, Purge
 from pinfold.verify.reference.status import compare_status
-from pinfold.verify.reference.view import READABLE_ROLES, View, is_selected, require
+from pinfold.verify.reference.view import READABLE_ROLES, View, is_selected, require, stands_in_for
 
 FORGET_TICKS_PER_RECORD: Final = 2
 """The ticks that the directory is allowed for deleting a forgotten node or one of its copies."""
@@ -114,8 +114,10 @@ class Reference(ModelState):
                 self.entries[answer.group] = Entry(write=answer.copy.revision)
                 self.stop_awaiting_group(answer.group)
             case answers.ReplicaAccepted(enough=True):
-                owed = max(self.entries[answer.group].copies, request.copies)
-                self.update_entry(answer.group, copies=owed)
+                promised = self.view.groups[answer.group]
+                for key, group in self.view.groups.items():
+                    if self.view.is_live(key) and stands_in_for(group, promised):
+                        self.update_entry(key, copies=max(self.entries[key].copies, request.copies))
             case answers.PurgeAccepted():
                 self._record_purge(request, answer)
             case answers.DrainAccepted() if type(request) is commands.Drain:

@@ -9,7 +9,7 @@ from attrs import evolve
 from pinfold.core.answers import Described, NodeLine
 from pinfold.core.commands import Create, Spec
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import WRITING, GroupId, group_id
+from pinfold.core.ids import EVICTED, EVICTING, WRITING, GroupId, group_id
 from pinfold.core.runs import compute_run_id
 from pinfold.verify.reference import capacity
 from pinfold.verify.reference.capacity import Intake
@@ -165,7 +165,7 @@ def refuse_known_key(spec: Spec, group: Described) -> Causes:
     else:  # the key is a chunk of this run
         has_same_shape = stored.sizes[: spec.key.blocks] == spec.sizes
     if not has_same_shape or stored.checksum != spec.checksum:
-        yield must("LayoutMismatch")
+        yield must("Leaving" if group.state in (EVICTING, EVICTED) else "LayoutMismatch")
     if group.leaving and group.state is not WRITING:
         yield must("Leaving")
 

@@ -101,6 +101,8 @@ def refuse_evict(call: Call, evict: commands.Evict, group: Described) -> Causes:
         yield must("AlreadyEvicting")
     if group.state is not WRITING:
         yield from refuse_stale_epoch(call, group)
+    if evict.for_rewrite:
+        yield from _refuse_lossy_rewrite(call, group)
     if evict.wait:
         return
     if group.state is WRITING:
@@ -110,6 +112,15 @@ def refuse_evict(call: Call, evict: commands.Evict, group: Described) -> Causes:
         yield must("Pinned")
     if any(call.is_referenced(each) for each in affected):
         yield must("Referenced")
+
+
+def _refuse_lossy_rewrite(call: Call, group: Described) -> Causes:
+    """REFUSE-2: an eviction for a rewrite removes no other chunk and no promised copy."""
+    key = call.sent.group
+    live = [each for each in call.view.runs.values() if call.view.is_live(each.spec.group)]
+    is_in_run = group.spec.group != key or any(key in run.spec.members for run in live)
+    if is_in_run or call.model.entries[key].copies > 1:
+        yield must("LastReadable")
 
 
 def refuse_drain(call: Call, drain: commands.Drain) -> Causes:

@@ -19,6 +19,7 @@ from pinfold.core.ids import (
     MIGRATING_IN,
     MIGRATING_OUT,
     REPLICA,
+    WRITING,
     CopyId,
     GroupId,
     HoldId,
@@ -113,6 +114,13 @@ class View:
 
     def is_store(self, location: NodeName) -> bool:
         return location in self.locations and self.locations[location].store
+
+
+def stands_in_for(group: Described, other: Described) -> bool:
+    """Return whether two sealed groups share a chunk, for which lookups may prefer the first."""
+    are_sealed = WRITING not in (group.state, other.state)
+    is_shared = not set(group.spec.chunks).isdisjoint(other.spec.chunks)
+    return are_sealed and is_shared and len(group.spec.members) <= len(other.spec.members)
 
 
 def list_readable(group: Described | None) -> list[CopyLine]:

@@ -128,6 +128,8 @@ class Draw:
             # This draws no random number, so that saved seeds keep their actions.
             given.setdefault("needs_window", self.number % 3 == 0)
             given.setdefault("by_run", self.number % 2 == 0)
+        if kind is commands.Evict:
+            given.setdefault("for_rewrite", self.number % 6 == 1)
         for field in fields(kind):
             if (
                 field.name in RUN_FIELDS + LINK_FIELDS
