@@ -51,7 +51,7 @@ from pinfold.core.answers import (
 from pinfold.core.client.calls import Done, GotGroup, PutDone
 from pinfold.core.client.state import ClientConfig, Degradation
 from pinfold.core.commands import Spec
-from pinfold.core.errors import PinfoldError, Refusal, RefusalError, WorldError
+from pinfold.core.errors import PinfoldError, Refusal, RefusalError, Split, SplitPart, WorldError
 from pinfold.core.ids import (
     Cause,
     CopyId,
@@ -162,6 +162,8 @@ __all__ = [
     "Role",
     "Route",
     "Spec",
+    "Split",
+    "SplitPart",
     "State",
     "StatusReport",
     "StoreError",
