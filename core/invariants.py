@@ -81,6 +81,12 @@ _STATEMENTS: Final = {
     "ANSWER-1": "every accepted request and waiter gets exactly one response in bounded time",
     "LIVE-1": "once faults stop, every state reaches quiescence",
     "DET-1": "same events, times and seed: same states, effects and order",
+    "CALL-1": "a call's result and effect follow from its own key and options",
+    "CALL-2": "a stored key keeps its bytes and promised copies until a documented cause",
+    "CALL-3": "the cluster has exactly the holds that callers got and have not released",
+    "CALL-4": "a call ends by its deadline, and times out no earlier",
+    "CALL-5": "without faults, a call that has nothing to wait for takes no virtual time",
+    "CALL-6": "run=N keeps every key and promised copy that run=1 keeps",
     "LIN-1": "changes are linearizable per group",
 }
 _DIRECTORY_CHECKS: Final = (

@@ -28,7 +28,7 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
         "specs/worlds/*.toml",
     ),
     "simulator": (
-        "pinfold/verify/simulator/*.py",
+        "pinfold/verify/simulator/**/*.py",
         "pinfold/verify/promises/*.py",
         "pinfold/verify/reference/*.py",
         "core/audit.py",

@@ -256,6 +256,7 @@ def _execute_plan(plan: RunPlan, shorten: bool) -> SimulationResult:
             outcome = shrink_failure(
                 outcome, lambda steps: plan.execute(lambda run: iter(steps)), plan.shrink_seconds
             )
+        call_error = None if isinstance(outcome, Failure) else _run_call_model(plan)
     run = outcome.run if isinstance(outcome, Failure) else outcome
     history = run.world.recorder.history(complete=True)
     if plan.trace is not None:
@@ -281,7 +282,25 @@ def _execute_plan(plan: RunPlan, shorten: bool) -> SimulationResult:
             _classify_failure(outcome.error),
             outcome.steps if shorten else None,
         )
+    if call_error is not None:
+        result = _build_result(plan, run, coverage, _classify_failure(call_error), None)
+        return evolve(result, story="\n".join(getattr(call_error, "__notes__", ())).splitlines())
     return _build_result(plan, run, coverage, _classify_completed_run(plan, run), None)
+
+
+def _run_call_model(plan: RunPlan) -> Exception | None:
+    """Run a swarm seed's executions of the call model, and return the error that they find."""
+    if not plan.profile.is_swarm or plan.actions is not None:
+        return None
+    from pinfold.verify.simulator.calls.execution import (
+        check_calls,  # only this needs the client library
+    )
+
+    try:
+        check_calls(plan.seed, plan.steps)
+    except Exception as error:  # noqa: BLE001  # reported with the command that reproduces it
+        return error
+    return None
 
 
 def run_all(

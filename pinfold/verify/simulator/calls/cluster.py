@@ -1,0 +1,239 @@
+"""Production connections to a cluster on virtual time. A blocking call runs the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import permutations
+from typing import Any, Final
+
+from pinfold.client.connection import Connection, build_client_config
+from pinfold.client.loop import Loop
+from pinfold.core.client.state import ClientConfig, audit_client_state
+from pinfold.core.directory.state import DirectoryConfig, StoreSpec
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NodeName, Tier
+from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
+from pinfold.loops.future import CallFuture
+from pinfold.transport.inproc import NO_FAULTS, Faults
+from pinfold.verify.reference.view import require
+from pinfold.verify.simulator.calls.callers import CLIENTS
+from pinfold.verify.simulator.calls.model import Fault
+from pinfold.verify.simulator.calls.prompts import NODES, STORE
+from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.faulty_io import Clock
+from pinfold.verify.simulator.process import SimProcess
+
+SLOTS: Final = 4_096
+RECOVERY_MS: Final = 25_000
+"""Longer than a client's timeout and lease together, and than the wait before a repair."""
+CALL_MS_MAX: Final = 120_000
+NODE_ADDRESSES: Final = tuple(f"node/{name}" for name in NODES)
+SLOW: Final = Faults(duplicate=0.1, reorder=0.2, reorder_ms=10, delay_ms=(0, 5))
+LOSSY: Final = Faults(loss=0.2, duplicate=0.1, reorder=0.2, reorder_ms=300, delay_ms=(0, 5))
+
+
+class _ClientProcess(SimProcess):
+    def send(self, target: str, message: Any) -> None:
+        if getattr(message, "data", ()):  # a transport has copied the bytes when `send` returns
+            message = evolve(message, data=tuple(map(bytes, message.data)))
+        self.port.send(target, message)
+
+
+class _VirtualLoop(Loop):
+    """A connection's loop without a thread. Its calls have ended when they are submitted."""
+
+    def __init__(self, config: ClientConfig, cluster: VirtualCluster, process: SimProcess) -> None:
+        self._init_state(config)
+        self._clock_ms = process.now_ms
+        self._cluster = cluster
+        self.attach_wire(process)
+        self.detect_broken_links(warn=lambda *_: None)
+
+    def _is_in_io_thread(self) -> bool:
+        return False
+
+    def submit_all(self, *arguments: Any, **options: Any) -> list[CallFuture]:
+        futures = super().submit_all(*arguments, **options)
+        self._cluster.run_calls(futures)
+        return futures
+
+    def close(self, *, end_session: bool, timeout_ms: int) -> None:
+        self.stop(end_session=end_session, timeout_ms=timeout_ms)
+        self._cluster.settle()
+
+
+class VirtualCluster(EmbeddedCluster):
+    """A `Deployment` in which messages and storage take no time, unless a fault delays them."""
+
+    is_virtual = True
+
+    def __init__(self, rng: Rng) -> None:
+        self._clients: dict[str, SimProcess] = {}
+        self._addresses: dict[str, str] = {}
+        self._connections = 0
+        self._collected: list[CallFuture] | None = None
+        """The calls that must not run yet. None while a new call blocks."""
+        self._interrupts: list[tuple[int, Callable[[], object]]] = []
+        self._deliveries = 0
+        self._damaged_link = ("", "")
+        directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="lru")
+        config = EmbeddedConfig(
+            NODES,
+            tuple((tier, SLOTS) for tier in (Tier.HBM, Tier.DRAM, Tier.SSD)),
+            group_slots=rng.mostly(64, 9),
+            directory=directory,
+            seed=rng.random_below(2**32),
+            heartbeat_ms=directory.node_lease_ms // 3,
+            inventory_ms=RECOVERY_MS,
+            with_bytes=True,
+            checks=False,
+        )
+        super().__init__(config)
+        self.settle()
+
+    def connect(self, name: str, **settings: Any) -> Connection:
+        self._connections += 1
+        address = self._addresses[name] = f"client/{name}{self._connections}"
+        settings |= {"seed": self._connections, "host": name}
+        config = build_client_config(DIRECTORY, address, address, settings)
+        clock = Clock(0, 0, 1_000)
+        process = _ClientProcess(address, self.wire.port(address), clock, lambda: self.now)
+        process.loop = _VirtualLoop(config, self, process)
+        self._clients[address] = process
+        cache = Connection(process.loop)
+        cache._finalizer.detach()  # the garbage collector must not run the cluster
+        return cache
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        collected = self._collected = list[CallFuture]()
+        yield
+        self._collected = None
+        self.run_calls(collected)
+
+    def run_calls(self, futures: Sequence[CallFuture]) -> None:
+        """Run until the calls have ended. Their background work overlaps the next calls."""
+        if self._collected is not None:
+            self._collected += futures
+            return
+        limit_ms = self.now + CALL_MS_MAX
+        for future in futures:
+            while not future.done():
+                if not self._run_due_events():
+                    self.now = self.next_ms() or limit_ms
+                    require(self.now < limit_ms, "CALL-4", "a call never ends")
+
+    def _run_due_events(self) -> bool:
+        """Run the clients that are due, or deliver one message, or else run the servers."""
+        self.wire.now_ms = self.now
+        for process in self._clients.values():
+            due_ms = process.next_run_ms
+            if due_ms is not None and due_ms <= self.now:
+                self._run_client(process)
+                return True
+        return self._deliver_message() or super()._run_due_events() or self._deliver_message()
+
+    def _run_client(self, process: SimProcess) -> None:
+        self.count_step()
+        self._collected = []  # the loop's own calls, such as releases, do not block it
+        if process.loop.run_once() is not None:
+            process.loop.shut_down()
+            self.wire.remove(process.address)
+            del self._clients[process.address]
+        self._collected = None
+
+    def _deliver_message(self) -> bool:
+        delivery = self.wire.deliver_next(self.now)
+        if delivery is None:
+            return False
+        message = delivery.message
+        blocks: Sequence[bytes] = getattr(message, "data", ())
+        if blocks and (delivery.source, delivery.target) == self._damaged_link:
+            *intact, last = blocks
+            message = evolve(message, data=(*intact, bytes(len(last))))
+        if delivery.target in self._clients:
+            self._clients[delivery.target].inbox.append((delivery.source, message))
+        else:
+            self._step_state_machine(self.members[delivery.target], message)
+        self._deliveries += 1
+        for due, action in self._interrupts:
+            if due == self._deliveries:
+                action()
+        return True
+
+    def _iter_scheduled_times(self) -> Iterator[int]:
+        yield from super()._iter_scheduled_times()
+        yield from filter(None, [process.next_run_ms for process in self._clients.values()])
+
+    def interrupt(self, rng: Rng, action: Callable[[], object]) -> None:
+        if messages := rng.pick((0, rng.random_below(10), rng.random_below(40))):
+            self._interrupts.append((self._deliveries + messages, action))
+        else:
+            action()
+
+    def inject_fault(self, rng: Rng, may_lose_data: bool) -> Fault:
+        clients = [self._addresses[name] for name in CLIENTS]
+        client = rng.pick(clients)
+        fullest = max(NODES, key=lambda name: len(self.node(name).state.copies))
+        name = rng.pick((fullest, rng.pick(NODES)))
+        node = f"node/{name}"
+        faults: list[tuple[Fault, Callable[[], object]]] = [
+            (Fault.DELAY, partial(self.wire.set_all_faults, SLOW)),
+            (Fault.DELAY, partial(self.wire.set_all_faults, SLOW)),
+            (Fault.ERRORS, self._restart_directory),
+            (Fault.ERRORS, partial(self._cut_off, NODE_ADDRESSES, NODE_ADDRESSES)),
+            (Fault.ERRORS, partial(self._damage_bytes, node, client)),
+            (Fault.CUT, partial(self._cut_off, [node], clients)),
+            (Fault.CUT, partial(self._cut_off, [node], [*clients, *NODE_ADDRESSES])),
+            (Fault.CUT, partial(self._cut_off, [node], [*clients, *NODE_ADDRESSES])),
+            (Fault.CUT, partial(self._lose_messages, [*clients, *NODE_ADDRESSES])),
+            (Fault.EXPIRY, partial(self._lose_messages, [*clients, DIRECTORY])),
+            (Fault.EXPIRY, partial(self._cut_off, [client], [DIRECTORY])),
+        ]
+        if may_lose_data:
+            faults.append((Fault.NODE_LOSS, partial(self.restart_node, name)))
+        fault, begin = rng.pick(faults)
+        self.interrupt(rng, begin)
+        return fault
+
+    def _restart_directory(self) -> None:
+        self.crash_directory()
+        self.start_directory()
+
+    def _damage_bytes(self, source: str, target: str) -> None:
+        self._damaged_link = (source, target)
+
+    def _cut_off(self, peers: Sequence[str], others: Sequence[str]) -> None:
+        for peer in peers:
+            for other in others:
+                self.wire.partition_peers(peer, other)
+
+    def _lose_messages(self, peers: Sequence[str]) -> None:
+        for source, target in permutations(peers, 2):
+            self.wire.set_faults(source, target, LOSSY)
+
+    def recover(self, rng: Rng) -> None:
+        self.advance(rng.pick((0, RECOVERY_MS // 2)))  # the faults may outlast background work
+        self._interrupts.clear()
+        self._damage_bytes("", "")
+        self.wire.heal_all_partitions()
+        self.wire.set_all_faults(NO_FAULTS)
+        self.advance(RECOVERY_MS)
+
+    def wait_until_passes(self, check: Callable[[], None]) -> None:
+        self.settle()
+        for wait_ms in (1_000, 2 * RECOVERY_MS):
+            with suppress(InvariantViolation):
+                check()
+                return
+            self.advance(wait_ms)
+        check()
+
+    def check(self) -> None:
+        super().check()
+        for process in self._clients.values():
+            problems = audit_client_state(process.machine.state, process.machine.config)
+            require(not problems, "ANSWER-1", f"{process.address}: {problems}")

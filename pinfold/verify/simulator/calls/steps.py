@@ -1,0 +1,251 @@
+"""The steps of an execution: those of `puts` and `reads`, releases, removals and faults."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from pinfold.core.answers import CopyLine
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import INCOMING, RETIRING, SLOT_BYTES, HoldKind, Key
+from pinfold.loops.future import CallFailed
+from pinfold.verify.reference.view import require
+from pinfold.verify.simulator.calls import puts, reads
+from pinfold.verify.simulator.calls.callers import CLIENTS, NAMED_CLIENT, Callers, list_places
+from pinfold.verify.simulator.calls.model import Fault, Hold
+from pinfold.verify.simulator.calls.prompts import MODELS, NODES, STORE, TENANT, draw_key
+from pinfold.verify.simulator.config import Rng
+
+Step = Callable[[Callers, Rng, str], None]
+WRONG_EPOCH: Final = 2**60
+LOGGED_LINES: Final = 60
+
+
+def _release_hold(callers: Callers, hold: Hold, timeout_ms: int = 0) -> None:
+    if hold.id is None:
+        _release_request(callers, hold.client, hold.request, timeout_ms)
+        return
+    method = "unpin_cache" if hold.kind is HoldKind.PIN else "unref"
+    result = callers.call(hold.client, method, hold.id, timeout_ms=timeout_ms)
+    if isinstance(result, CallFailed):
+        callers.model.check_failure(hold.key, result, ())
+    # A release that has timed out continues in the background.
+    callers.model.holds.remove(hold)
+
+
+def _release_request(callers: Callers, client: str, request: str, timeout_ms: int = 0) -> None:
+    model = callers.model
+    result = callers.call(client, "release_request", request, timeout_ms=timeout_ms)
+    if isinstance(result, CallFailed):
+        require(model.faults, "CALL-1", f"a release fails without a cause: {result}")
+        model.faults.append(Fault.EXPIRY)
+    else:
+        model.holds = [h for h in model.holds if (h.client, h.request) != (client, request)]
+        model.lookups.discard((client, request))
+
+
+def release_all(callers: Callers, *_: object) -> None:
+    for hold in list(callers.model.holds):
+        if hold in callers.model.holds:
+            _release_hold(callers, hold)
+    for client, request in sorted(callers.model.lookups):
+        _release_request(callers, client, request)
+
+
+def release_hold(callers: Callers, rng: Rng, client: str) -> None:
+    if holds := [hold for hold in callers.model.holds if hold.client == client]:
+        _release_hold(callers, rng.pick(holds), callers.draw_timeout(rng))
+
+
+def release_request(callers: Callers, rng: Rng, client: str) -> None:
+    request = rng.pick([*filter(None, puts.REQUESTS), *reads.LOOKUP_REQUESTS])
+    _release_request(callers, client, request, callers.draw_timeout(rng))
+
+
+def _list_causes(callers: Callers, key: Key, expected_epoch: int) -> list[str]:
+    """Return the reasons for which an eviction or a transfer may be refused."""
+    causes = callers.model.list_miss_reasons(key)
+    if callers.model.may_be_held(key):
+        causes += ["Pinned", "Referenced"]
+    if expected_epoch:
+        causes.append("StaleEpoch")
+    return causes
+
+
+def evict_cache(callers: Callers, rng: Rng, client: str) -> None:
+    model = callers.model
+    key = draw_key(rng)
+    epoch = rng.mostly(0, WRONG_EPOCH)
+    wait = rng.flip_coin() and not model.faults
+    timeout_ms = callers.draw_timeout(rng)
+    result = callers.call(
+        client, "evict_cache", key, expected_epoch=epoch, wait=wait, timeout_ms=timeout_ms
+    )
+    if isinstance(result, CallFailed):
+        causes = _list_causes(callers, key, epoch)
+        model.check_failure(key, result, set(causes) - {"Pinned", "Referenced"} if wait else causes)
+        if not result.definite:
+            model.faults.append(Fault.EVICTION)
+        return
+    require(not epoch, "CALL-1", "an eviction ignores expected_epoch")
+    if result.waiting:
+        require(wait and model.may_be_held(key), "CALL-1", "an eviction waits without a cause")
+        release_all(callers)
+    model.on_evicted(client, key)
+    callers.touch([key])
+
+
+def purge(callers: Callers, rng: Rng, client: str) -> None:
+    """Remove a model's keys, so that later puts create them again."""
+    recover(callers, rng)
+    release_all(callers)
+    name = rng.pick(MODELS)
+    revision = rng.pick(("", "", "1", "1", "unused"))
+    accepted = callers.call(client, "purge", TENANT, name, revision=revision)
+    outcome = callers.caches[client].await_purged(accepted.purge, timeout_ms=60_000).outcome
+    require(outcome == "purged", "CALL-1", f"a purge ends with {outcome}")
+    for key in list(callers.model.entries):
+        if key.model == name and revision in ("", key.model_revision):
+            callers.model.on_purged(key)
+
+
+def transfer(callers: Callers, rng: Rng, client: str) -> None:
+    """Move or replicate a key. Under a fault, later calls meet the unfinished transfer."""
+    model = callers.model
+    key = draw_key(rng)
+    target = rng.pick((*NODES, STORE))
+    method = "move_cache" if target == STORE else rng.pick(("move_cache", "replicate"))
+    options = {"deadline_ms": rng.pick((0, 20_000)), "timeout_ms": callers.draw_timeout(rng)}
+    if method == "move_cache":
+        options |= {"allow_pinned": rng.flip_coin(), "expected_epoch": rng.mostly(0, WRONG_EPOCH)}
+    epoch = options.get("expected_epoch", 0)
+    result = callers.call(client, method, key, target, **options)
+    callers.touch([key])
+
+    def check_arrival() -> None:
+        places = list_places(callers.auditor.describe(key))
+        require(target in places, "CALL-1", f"a transfer does not reach {target}")
+
+    if model.faults:
+        # Some policies refuse to read during a move, and a pin on its source keeps no key cached.
+        model.faults.append(Fault.EXPIRY)
+    elif isinstance(result, CallFailed):
+        causes = [*_list_causes(callers, key, epoch), "AlreadyThere", "MoveTooSoon"]
+        model.check_failure(key, result, causes)
+    else:
+        require(not epoch, "CALL-1", "a move ignores expected_epoch")
+        if method == "move_cache":
+            callers.call(client, "await_settled", key, result.move)
+        callers.cluster.wait_until_passes(check_arrival)
+        _wait_for_old_copies(callers)
+
+
+def _wait_for_old_copies(callers: Callers) -> None:
+    """Let replaced copies be freed, because a new copy on the same node would wait for that."""
+
+    def list_old_copies() -> list[CopyLine]:
+        copies = [copy for group in callers.describe_all() for copy in group.copies]
+        return [copy for copy in copies if copy.role in (RETIRING, INCOMING)]
+
+    def check_freed() -> None:
+        require(not list_old_copies(), "CALL-3", "a transfer never ends, or its source stays")
+
+    if old := list_old_copies():
+        if any(copy.pins for copy in old):
+            release_all(callers)
+        callers.cluster.wait_until_passes(check_freed)
+
+
+def reconnect(callers: Callers, rng: Rng, client: str) -> None:
+    """CALL-3: closing ends a client's holds, unless its successor inherits them by name."""
+    recover(callers, rng)
+    model = callers.model
+    callers.caches[client].close()
+    cache = callers.caches[client] = callers.connect(client, rng)
+    if client == NAMED_CLIENT:
+        callers.call(client, "release_request", "")
+        found = {None, *[line.hold for line in cache.found_holds]}
+        owned = {hold.id for hold in model.holds if hold.client == client}
+        require(owned <= found, "CALL-3", "a named session does not find its holds")
+    else:
+        model.holds = [hold for hold in model.holds if hold.client != client]
+        model.lookups = {(owner, request) for owner, request in model.lookups if owner != client}
+
+
+def inject_fault(callers: Callers, rng: Rng, *_: object) -> None:
+    if rng.one_in(3):  # the model can require more of a call under a single fault
+        recover(callers, rng)
+    if callers.may_lose_data and callers.cluster.is_virtual and rng.one_in(12):
+        callers.auditor.set_limits(TENANT, quota_bytes=rng.pick((16, 48)) * SLOT_BYTES)
+        fault = Fault.EVICTION
+    else:
+        fault = callers.cluster.inject_fault(rng, callers.may_lose_data)
+    callers.log.append(f"fault: {fault.value}")
+    callers.model.faults.append(fault)
+
+
+def recover(callers: Callers, rng: Rng, *_: object) -> None:
+    """End the faults, and audit every key."""
+    model = callers.model
+    recovery_rng = Rng(rng.random_below(2**32))  # later draws must not depend on the faults
+    if not model.faults:
+        return
+    callers.log.append("the faults end")
+    if Fault.EVICTION in model.faults:
+        callers.auditor.set_limits(TENANT, quota_bytes=0)
+    callers.cluster.recover(recovery_rng)
+    for cache in callers.caches.values():
+        # An open circuit breaker admits one call, whose response closes it.
+        for node in cache.status().nodes:
+            if not node.store:
+                cache.stat(node.address)
+    if model.may_lose_holds:
+        release_all(callers)
+    _wait_for_old_copies(callers)
+    model.end_faults()
+    callers.touch(model.entries)
+    callers.audit()
+
+
+WEIGHTS: Final[dict[Step, int]] = {
+    puts.store_chain: 8,
+    puts.put_many: 2,
+    puts.put_cache: 2,
+    puts.submit_puts: 6,
+    puts.write_in_layers: 3,
+    reads.get_cache: 4,
+    reads.get_into: 1,
+    reads.view: 1,
+    reads.get_many: 4,
+    reads.submit_gets: 2,
+    reads.load_prefix: 6,
+    reads.find_prefix: 8,
+    reads.serve_prompt: 8,
+    reads.locate: 3,
+    reads.prefetch: 1,
+    reads.pin_and_read: 2,
+    reads.pin_many: 1,
+    reads.pin_prefix: 1,
+    reads.ref: 1,
+    release_hold: 2,
+    release_request: 2,
+    release_all: 3,
+    evict_cache: 4,
+    purge: 2,
+    transfer: 3,
+    reconnect: 1,
+    inject_fault: 7,
+    recover: 3,
+}
+
+
+def run_step(callers: Callers, step: Step, dice: int) -> None:
+    """Run a step whose arguments `dice` selects. A violation names the calls that led to it."""
+    rng = Rng(dice)
+    try:
+        step(callers, rng, rng.pick(CLIENTS))
+        if not callers.model.faults:
+            callers.audit()
+    except InvariantViolation as violation:
+        violation.add_note("\n".join(callers.log[-LOGGED_LINES:]))
+        raise

@@ -1,0 +1,181 @@
+"""The call model (pinfold/verify/simulator/calls) under Hypothesis, and against real processes."""
+
+import time
+from contextlib import ExitStack, nullcontext, suppress
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+
+from pinfold import CallFailed, Connection, connect
+from pinfold.core.errors import InvariantViolation
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.verify.simulator.calls import steps
+from pinfold.verify.simulator.calls.callers import Callers
+from pinfold.verify.simulator.calls.execution import (
+    check_execution,
+    check_runs_keep_as_much,
+    draw_script,
+    start_callers,
+)
+from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault
+from pinfold.verify.simulator.calls.prompts import NODES, draw_key
+from pinfold.verify.simulator.config import Rng
+
+DICE = st.integers(0, 2**32)
+STEPS = st.sampled_from([step for step, weight in steps.WEIGHTS.items() for _ in range(weight)])
+
+
+class CallMachine(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.stack = ExitStack()
+
+    @initialize(seed=DICE)
+    def start(self, seed):
+        self.callers = self.stack.enter_context(start_callers(seed))
+
+    @rule(step=STEPS, dice=DICE)
+    def take_step(self, step, dice):
+        with self.stack:  # a failure skips the final audit, which would hide it
+            steps.run_step(self.callers, step, dice)
+            self.stack = self.stack.pop_all()
+
+    def teardown(self):
+        self.stack.close()
+
+
+TestCalls = CallMachine.TestCase
+TestCalls.settings = settings(max_examples=settings().max_examples // 5, stateful_step_count=30)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(0, 500, 100))
+def test_seeded_executions(first):
+    for seed in range(first, first + 100):
+        check_execution(seed)
+
+
+def drop_priority(store, cache, *arguments, **options):
+    return store(cache, *arguments, **options | {"priority": 0})
+
+
+def evict_first(store, cache, chain, *arguments, **options):
+    with suppress(CallFailed):
+        cache.evict_cache(draw_key(Rng(0)))
+    return store(cache, chain, *arguments, **options)
+
+
+def leak_pins(store, cache, chain, *arguments, **options):
+    cache.pin_many(chain)
+    return store(cache, chain, *arguments, **options)
+
+
+def drop_timeout(store, cache, *arguments, **options):
+    return store(cache, *arguments, **options | {"timeout_ms": 0})
+
+
+def wait_needlessly(store, cache, chain, *arguments, **options):
+    with suppress(CallFailed):
+        cache.await_gone(chain[0], timeout_ms=2)
+    return store(cache, chain, *arguments, **options)
+
+
+@pytest.mark.parametrize(
+    ("defect", "invariant"),
+    [
+        (drop_priority, "CALL-1"),
+        (evict_first, "CALL-2"),
+        (leak_pins, "CALL-3"),
+        (drop_timeout, "CALL-4"),
+        (wait_needlessly, "CALL-5"),
+    ],
+)
+def test_model_reports_a_faulty_connection(monkeypatch, defect, invariant):
+    store = Connection.store_chain
+    monkeypatch.setattr(Connection, "store_chain", lambda *a, **k: defect(store, *a, **k))
+
+    def find_violation(seed):
+        try:
+            return check_execution(seed)
+        except InvariantViolation as violation:
+            return violation.invariant
+
+    assert invariant in map(find_violation, range(50))
+
+
+@pytest.mark.parametrize("places", [(), ("n1",)])
+def test_comparison_reports_what_runs_lose(places):
+    key = draw_key(Rng(0))
+    with_runs = CallModel(())
+    with_runs.entries[key] = Entry(places=places)
+    without = CallModel(())
+    without.entries[key] = Entry(places=("n1", "n2"), copies=2)
+    with pytest.raises(InvariantViolation, match="CALL-6"):
+        check_runs_keep_as_much(with_runs, without)
+
+
+class Processes:
+    """A `Deployment` of real servers, whose faults are the crashes of a node and the directory."""
+
+    is_virtual = False
+    now = 0
+    together = nullcontext
+
+    def __init__(self, cluster, victims):
+        self.cluster = cluster
+        self.victims = list(victims)
+
+    def connect(self, name, **values):
+        return connect(self.cluster.endpoint, timeout_ms=30_000, lease_ms=120_000, **values)
+
+    def interrupt(self, rng, action):
+        """Cancel nothing: no public call shows when a cancelled put can no longer take effect."""
+
+    def inject_fault(self, rng, may_lose_data):
+        victim = self.victims.pop()
+        self.cluster.kill(victim)
+        self.cluster.restart(victim)
+        self.cluster.wait_ready()
+        return Fault.NODE_LOSS if victim in NODES else Fault.ERRORS
+
+    def recover(self, rng):
+        self.cluster.wait_ready()
+
+    def wait_until_passes(self, check):
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline:
+            with suppress(InvariantViolation, CallFailed):
+                return check()
+            time.sleep(0.02)
+        return check()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("seed", "victims"),
+    [(1, ()), pytest.param(2, ("n1", "directory"), marks=pytest.mark.nightly)],
+)
+def test_real_processes_keep_the_promises_of_calls(seed, victims):
+    values = {
+        "node.dram": "32MiB",
+        "node.ssd": "32MiB",
+        "directory.eviction": "lru",
+        "directory.grace": "50ms",
+        "directory.scan": "200ms",
+        "directory.repair": "100ms",
+    }
+    rng = Rng(seed)
+    with LocalCluster(ClusterOptions(NODES, values=values)) as cluster:
+        processes = Processes(cluster, victims)
+        for _ in range(4):
+            callers = Callers(processes, rng)
+            script = [each for each in draw_script(rng, 40) if steps.inject_fault not in each]
+            if processes.victims:
+                script.insert(len(script) // 2, (steps.inject_fault, 0))
+            for step, dice in [*script, (steps.recover, 0), (steps.release_all, 0)]:
+                steps.run_step(callers, step, dice)
+            purge = callers.auditor.purge("team").purge
+            assert callers.auditor.await_purged(purge).outcome == "purged"
+            callers.close()
