@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sequence
+from itertools import groupby
 from math import fsum
 from typing import Final, NamedTuple
 
@@ -131,30 +132,32 @@ class ReuseModel(UpdatedInPlace):
         counts = list(cached)
         max_count = 0
         hits = len(history)
-        for index in reversed(range(len(chain))):
-            before = history.pop(chain[index], None)
+        # Neighbors mostly have the same history and count, so both loops work on such stretches.
+        index = len(chain)
+        for before, alike in groupby([history.pop(chunk, None) for chunk in reversed(chain)]):
+            length = len(list(alike))
             if before is not None:
-                self._record_reuse_outcome(before, hit=True)
+                self._record_reuse_outcome(before, hit=True, chunks=length)
                 max_count = max(max_count, before.requests)
             # An earlier chunk of a chain was requested at least as often as any later one.
-            max_count = counts[index] = max(max_count, counts[index])
+            for _ in range(length):
+                index -= 1
+                if counts[index] > max_count:
+                    max_count = counts[index]
+                else:
+                    counts[index] = max_count
         hits -= len(history)
         self.hits += hits
         self.squares += hits * hits
         new = counts.count(0)
         prefix_requests = counts[-new - 1] if new < len(chain) else 0
         growth = min(3, new.bit_length() // 2)
-        results = []
-        for group, count in zip(chain, counts, strict=True):
+        results: list[tuple[int, int]] = []
+        for count, equal_counts in groupby(counts):
+            chunks = chain[len(results) : len(results) + len(list(equal_counts))]
             kind = (not count, min(6, (count or prefix_requests).bit_length()), growth)
-            results.append((self.bonus.get(kind, 0), count + 1))
-            if group not in history and (
-                self.sampling == 1 or int.from_bytes(group[-4:]) % self.sampling == 0
-            ):
-                history[group] = LastRequest(self.period, kind, count + 1)
-                if kind not in self.classes:
-                    self.classes[kind] = ClassObservations()
-                self.classes[kind].open[0] += 1
+            results += [(self.bonus.get(kind, 0), count + 1)] * len(chunks)
+            self._open_observations(chunks, LastRequest(self.period, kind, count + 1))
         for _ in range(min(len(history), 2 * len(chain))):
             if (
                 len(history) <= HISTORY_MAX
@@ -166,6 +169,17 @@ class ReuseModel(UpdatedInPlace):
         self._compare_with_lru(chain, cached)
         return results
 
+    def _open_observations(self, chunks: Sequence[GroupId], request: LastRequest) -> None:
+        history = self.history
+        known = len(history)
+        for chunk in chunks:
+            if self.sampling == 1 or int.from_bytes(chunk[-4:]) % self.sampling == 0:
+                history.setdefault(chunk, request)
+        if len(history) > known:
+            if request.kind not in self.classes:
+                self.classes[request.kind] = ClassObservations()
+            self.classes[request.kind].open[0] += len(history) - known
+
     def _compare_with_lru(self, chain: Sequence[GroupId], cached: Sequence[int]) -> None:
         shadow = self.shadow
         for group, count in zip(reversed(chain), reversed(cached), strict=True):
@@ -176,12 +190,12 @@ class ReuseModel(UpdatedInPlace):
         for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
             shadow.popitem(last=False)
 
-    def _record_reuse_outcome(self, entry: LastRequest, *, hit: bool) -> None:
+    def _record_reuse_outcome(self, entry: LastRequest, *, hit: bool, chunks: int = 1) -> None:
         age = self.period - entry.period
         observed = self.classes[entry.kind]
         if age < AGES:
-            observed.open[age] -= 1
-            observed.hits[age] += hit
+            observed.open[age] -= chunks
+            observed.hits[age] += hit * chunks
 
     def advance_observation_period(self, clock: int, capacity: int) -> None:
         """If the current observation period is over, start the next one and update the bonuses.
