@@ -11,6 +11,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 
 from pinfold.verify.mutants import MUTANTS, planted
 from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
+from tests.support.server_warnings import ServerWarnings
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -60,6 +61,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=SUITES,
         help="run only this suite (tests/suites.py), unless paths are given",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(ServerWarnings(), "server_warnings")
 
 
 def get_selected_suite(config: pytest.Config) -> str | None:
