@@ -37,7 +37,7 @@ class Feature:
     finish: tuple[str, ...] = ()
     """The lines that run after both features have started."""
     causes: str = ""
-    """The refusals that later calls may get because of this feature."""
+    """The refusals that later calls may get because of this feature; `?REASON` after a fault."""
     groups: dict[str, str] = Factory(dict[str, str])
     """The groups besides `g`, and where the setup stores each, or "" if it does not."""
     world: dict[str, Any] = Factory(dict[str, Any])
@@ -186,6 +186,44 @@ FEATURES: Final = {
 }
 """The features by name. Those that build state precede those that disturb it."""
 
+
+def _make_stop(node: str) -> str:
+    """Return the line after which a node flushes its memory to SSD, exits and restarts."""
+    return f"call Send('node/{node}', EndAsked()) -> ok"
+
+
+PUT_RUN: Final = "[put(each, run=2, node=n1, as_setup=True) for each in (g, h)]"
+
+CONDITIONS: Final = {
+    "run": Feature(
+        (
+            f"call Evict(g) -> ok {HOLD} ?AlreadyEvicting ?MoveInProgress",
+            f"call {PUT_RUN} -> ok {WRITE}",
+        ),
+        (f"call GetGroup(h) -> ok {READ}",),
+        "?UnknownGroup ?NotSealed ?Unreadable",
+        {"h": ""},
+        {"runs": True},
+    ),
+    "cut_link": Feature(
+        ("call LinkReport(('node/n1',)) -> ok", f"call put(g, as_setup=True) -> ok {WRITE}"),
+        ("call LinkReport(()) -> ok",),
+    ),
+    "shutdown": Feature((_make_stop("n1"),), causes=NODE_LOSS, world={"nodes": {"n1": {"ssd": 4}}}),
+}
+"""What a recovery may meet. These features, and `downgrade`, occur only in sequences of three."""
+
+RECOVERIES: Final = {
+    **{name: FEATURES[name] for name in ("restart", "restore_backup", "restore_from_nodes")},
+    "downgrade": Feature(
+        ("call DrainRuns() -> ok", _make_stop("n2")),
+        causes=NODE_LOSS,
+        # A node without runs stands for one of an older release.
+        world={"runs": True, "overrides": {"n2": "evolve(it, runs_in_memory=int(boot == 1))"}},
+    ),
+}
+
+NO_FAULT: Final = "calm"
 AWAY: Final = "away"
 """The fault `lapse`, but only of `n1` and before the first call."""
 

@@ -1,25 +1,29 @@
 """Worlds that are generated from two features and a fault, and named `FIRST-SECOND-FAULT`.
 
 The client starts both features, finishes both, and then reads the group that they share.
+A sequence, `FIRST-SECOND-THIRD-FAULT`, does the same with three conditions and recoveries.
 """
 
 from __future__ import annotations
 
 import re
 from functools import cache, reduce
-from itertools import combinations, permutations
+from itertools import combinations, permutations, product
 from typing import Any, Final
 
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.verify.checker.features import (
     ANY_CALL,
     AWAY,
+    CONDITIONS,
     FAULT_REFUSALS,
     FEATURES,
     FINAL_READ,
     GROUPS,
     KEY,
     LABEL,
+    NO_FAULT,
+    RECOVERIES,
     Feature,
 )
 
@@ -31,9 +35,9 @@ COSTLY_FAULTS: Final = ("lapse", "crash_node")
 @cache
 def list_generated_names() -> tuple[str, ...]:
     """Return the name of every generated world."""
-    return tuple(
-        "-".join((*pair, fault)) for pair in permutations(FEATURES, 2) for fault in FAULT_REFUSALS
-    )
+    pairs = product(permutations(FEATURES, 2), FAULT_REFUSALS)
+    sequences = product(permutations(CONDITIONS | RECOVERIES, 3), (NO_FAULT, *FAULT_REFUSALS))
+    return tuple("-".join((*features, fault)) for features, fault in (*pairs, *sequences))
 
 
 @cache
@@ -51,23 +55,33 @@ def list_fast_generated_names() -> tuple[str, ...]:
                 f"{early[(index + offset) % half]}-{second}-{fault}"
                 for index, second in enumerate(late)
             ]
-    return tuple(names)
+    return (*names, *_list_fast_sequences())
+
+
+def _list_fast_sequences() -> list[str]:
+    """Return each recovery after any two conditions, and any two recoveries after a run."""
+    sequences = [(*pair, last) for pair in combinations(CONDITIONS, 2) for last in RECOVERIES]
+    sequences += [("run", *pair) for pair in permutations(RECOVERIES, 2)]
+    return ["-".join((*sequence, NO_FAULT)) for sequence in sequences]
 
 
 def generate_world(name: str) -> dict[str, Any]:
     """Return a generated world as the contents of a world file."""
-    first_name, second_name, fault = name.split("-")
-    first, second = FEATURES[first_name], FEATURES[second_name]
-    places = {"g": "n1"} | first.groups | second.groups
+    *names, fault = name.split("-")
+    features = [(FEATURES | CONDITIONS | RECOVERIES)[each] for each in names]
+    places = {"g": "n1"}
+    script = []
+    for index, feature in enumerate(features):
+        places |= feature.groups
+        script += _resolve_refusals(feature.start, fault, *features[:index])
+    ending = [line for feature in features for line in feature.finish]
+    script += _resolve_refusals((*ending, FINAL_READ), fault, *features)
     groups = [group for group in GROUPS if group in places]
     keys = {group: KEY | GROUPS[group] for group in groups}
-    script = [
-        *_resolve_refusals(first.start, fault),
-        *_resolve_refusals(second.start, fault, first),
-        *_resolve_refusals((*first.finish, *second.finish, FINAL_READ), fault, first, second),
-    ]
+    cause = "each other" if fault == NO_FAULT else f"the fault {fault}"
+    budget = "lapse" if fault == AWAY else fault
     base: dict[str, Any] = {
-        "about": f"The features {first_name} and {second_name} meet the fault {fault}.",
+        "about": f"The features {' and '.join(names)} meet {cause}.",
         "tier": "fast" if name in list_fast_generated_names() else "deep",
         "quick_exit": True,
         "ordered": True,
@@ -75,12 +89,12 @@ def generate_world(name: str) -> dict[str, Any]:
         "nodes": {"n1": {}, "n2": {}},
         "groups": {group: {"parent": keys[group].get("root", "")} for group in groups},
         "clients": {"a": script},
-        "faults": {"lapse" if fault == AWAY else fault: 1},
+        "faults": {} if fault == NO_FAULT else {budget: 1},
         "fault_first": fault == AWAY,
         "overrides": {"key": f"evolve(it, **{keys}[it.prefix])"},
     }
-    world = reduce(_merge_tables, (first.world, second.world), base)
-    world["nodes"] = {node: {"dram": NODE_SLOTS} for node in world["nodes"]}
+    world = reduce(_merge_tables, [feature.world for feature in features], base)
+    world["nodes"] = {node: {"dram": NODE_SLOTS} | tiers for node, tiers in world["nodes"].items()}
     world["overrides"] |= {
         group: {"request": MODEL_LABEL + LABEL}
         for group in groups
@@ -105,9 +119,10 @@ def _merge_tables(base: dict[str, Any], added: dict[str, Any]) -> dict[str, Any]
 
 def _resolve_refusals(lines: tuple[str, ...], fault: str, *started: Feature) -> list[str]:
     """Turn a feature's lines into a script, with the refusals that have a cause in this world."""
-    caused = {reason: f" ?{reason}" for reason in FAULT_REFUSALS[fault].split()} | {
-        reason: f" {reason}" for feature in started for reason in feature.causes.split()
-    }
+    outcomes = [f"?{reason}" for reason in FAULT_REFUSALS.get(fault, "").split()]
+    outcomes += [outcome for feature in started for outcome in feature.causes.split()]
+    # "?" sorts first, so a refusal that needs no fault wins.
+    caused = {outcome.lstrip("?"): f" {outcome}" for outcome in sorted(outcomes)}
     return [
         re.sub(
             r" (\??)\?(\w+)",

@@ -26,6 +26,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, NodeState
+from pinfold.core.node.tiering import is_flush_complete
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry
@@ -230,6 +231,8 @@ def iter_node_actions(
         yield NodeAction(
             ("ends", name), ANY_TIME, lambda: crash_node(model, store, io_completes=False)
         )
+    elif model.machine.state.flush_queue is not None and is_flush_complete(model.machine.state):
+        yield NodeAction(("ends", name), WHEN_IDLE, lambda: _stop_node(model, store))
     if participants.file.get_fault_budget("crash_node"):
         yield NodeAction(
             ("crash", name), "crash_node", lambda: crash_node(model, store, io_completes=False)
