@@ -80,6 +80,7 @@ _STATEMENTS: Final = {
     "ROUTE-2": "a route is current when it is given",
     "ANSWER-1": "every accepted request and waiter gets exactly one response in bounded time",
     "LIVE-1": "once faults stop, every state reaches quiescence",
+    "QUIET-1": "without faults, no server logs a warning or drops a message",
     "DET-1": "same events, times and seed: same states, effects and order",
     "CALL-1": "a call's result and effect follow from its own key and options",
     "CALL-2": "a stored key keeps its bytes and promised copies until a documented cause",

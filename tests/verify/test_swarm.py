@@ -25,15 +25,7 @@ from pinfold.verify.simulator.run import (
 )
 
 SWARM = PROFILES["swarm"]
-FILLED_IN_BY_CLIENT = (
-    "client",
-    "token",
-    "unknown_fields",
-    "cut_off",
-    "for_read",
-    "counted",
-    "correction",
-)
+FILLED_IN_BY_CLIENT = ("client", "token", "unknown_fields")
 
 
 def start_run() -> Run:
@@ -91,9 +83,7 @@ def test_every_field_of_every_command_is_drawn(monkeypatch: pytest.MonkeyPatch) 
         f"{kind.__name__}.{field.name}"
         for kind in kinds
         for field in fields(kind)
-        if len(values[kind, field.name]) < 2
-        and field.name not in FILLED_IN_BY_CLIENT
-        and (kind, field.name) != (commands.Locate, "host")  # the client overwrites it
+        if len(values[kind, field.name]) < 2 and field.name not in FILLED_IN_BY_CLIENT
     ]
     assert constant == []
 

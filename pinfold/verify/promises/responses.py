@@ -9,7 +9,7 @@ from pinfold.core import answers, commands, orders
 from pinfold.core.command_table import get_command_entry
 from pinfold.core.directory.policy.tenants import BURST_MS, NS_PER_MS
 from pinfold.core.directory.state import Copy, DirectoryState
-from pinfold.core.ids import NO_COPY, REMOTE, GroupId, Tier
+from pinfold.core.ids import NO_COPY, REMOTE, GroupId, NodeName, Tier
 from pinfold.verify.promises.records import get_tier, get_usage, list_readable
 from pinfold.verify.promises.rules import require
 from pinfold.verify.promises.step import Step, on_response, on_step
@@ -141,11 +141,11 @@ def check_route_avoids_broken_links(step: Step) -> None:
 @on_response(*WITH_ROUTES)
 def check_route_prefers_callers_node(step: Step) -> None:
     """ROUTE-2: a copy in the memory of the caller's node comes first, and a shared store last."""
-    if step.cut_off or _names_copy(step):
+    if _names_copy(step):
         return
     near = _get_near_node(step)
     for route in _list_routes(step):
-        nodes = [copy.node for copy in _list_in_memory(step.after, route.group)]
+        nodes = _list_reachable_holders(step, route.group)
         if nodes and route.node != near:
             require(near not in nodes, "ROUTE-2", "{} passes over {}", route, near)
             require(route.address, "ROUTE-2", "{} passes over a copy in memory", route)
@@ -155,10 +155,10 @@ def check_route_prefers_callers_node(step: Step) -> None:
 def check_route_prefers_callers_host(step: Step) -> None:
     """ROUTE-2: without load or faults, a route stays on a host that has the data in memory."""
     state = step.after
-    if not step.host or step.cut_off or _names_copy(step):
+    if not step.host or _names_copy(step):
         return
     for route in _list_routes(step):
-        hosts = [state.nodes[copy.node].host for copy in _list_in_memory(state, route.group)]
+        hosts = [state.nodes[node].host for node in _list_reachable_holders(step, route.group)]
         if step.host in hosts and route.node != _get_near_node(step) and _is_calm(state, route):
             require(
                 state.nodes[route.node].host == step.host, "ROUTE-2", "{} leaves its host", route
@@ -183,8 +183,6 @@ def check_other_hosts_are_fallbacks(step: Step) -> None:
 def check_route_lists_replicas(step: Step) -> None:
     """ROUTE-2: a route lists each copy in memory, and the files too if copies were promised."""
     state = step.after
-    if step.cut_off and not _names_copy(step):
-        return
     for route in _list_routes(step):
         if not route.address:
             continue
@@ -203,6 +201,12 @@ def _list_routes(step: Step) -> list[answers.Route]:
 def _list_in_memory(state: DirectoryState, group: GroupId) -> list[Copy]:
     copies = list_readable(state, group)
     return [copy for copy in copies if not copy.store and get_tier(state, copy) < Tier.SSD]
+
+
+def _list_reachable_holders(step: Step, group: GroupId) -> list[NodeName]:
+    """Return the nodes that have a group in memory, except those that the caller cannot reach."""
+    copies = _list_in_memory(step.after, group)
+    return [copy.node for copy in copies if copy.node not in step.cut_off]
 
 
 def _names_copy(step: Step) -> bool:
@@ -228,6 +232,15 @@ def check_load_goes_to_callers_node(step: Step) -> None:
             near = _get_near_node(step)
             expected = near if near in step.after.nodes else ""
             require(node == expected, "ROUTE-2", "{} prefetches to {}", step.event, node)
+
+
+@on_response(*LOOKUPS)
+def check_only_counted_lookups_change_hit_rate(step: Step) -> None:
+    """QUERY-2: a lookup that another cell counts leaves this cell's hit rate unchanged."""
+    if not step.event.counted:
+        for name in "prefix_chunks", "prefix_hits":
+            is_same = step.after.counters.get(name) == step.before.counters.get(name)
+            require(is_same, "QUERY-2", "an uncounted lookup changes {}", name)
 
 
 @on_response(*LOOKUPS)

@@ -63,6 +63,10 @@ class Cluster(VirtualTime):
         process = self.members.get(DIRECTORY)
         return None if process is None else process.machine
 
+    @property
+    def is_directory_healthy(self) -> bool:
+        return DIRECTORY in self.members and not (self.deposed or self.store.is_faulty)
+
     def nodes(self) -> list[SimProcess]:
         return [process for process in self.members.values() if isinstance(process.machine, Node)]
 

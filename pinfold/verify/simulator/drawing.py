@@ -31,15 +31,6 @@ from pinfold.verify.simulator.model import (
 
 RUN_FIELDS: Final = ("run", "names", "head_of", "knows_runs", "Create.copies")
 """These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
-LINK_FIELDS: Final = (
-    "HaveRead.chunks",
-    "cut_off",
-    "for_read",
-    "counted",
-    "correction",
-    "Locate.host",
-)
-"""The client sets these itself, for example after a `LinkReport`."""
 BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)
 QUERIES: Final = get_args(commands.Query)
@@ -73,6 +64,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
         "manifest": (b"?",),
         "owner": ("process:engine", "?"),
         "guard": (0,),
+        "correction": ((1, 1, 0), (0, 0, -1), (2**40,)),
     }.items()
     for name in names.split()
 }
@@ -99,6 +91,7 @@ class Draw:
         group = state.groups.get(resolve_chunk(state, spec.group)) if state else None
         copies = [copy.id for copy in state.copies[group.id]] if state and group else []
         nodes = world.shape.node_names
+        addresses = [f"node/{name}" for name in nodes]
         held = run.held[client].values()
         chain = tuple(each.group for each in SPECS[number:][:6])
         self.values: dict[str, Any] = VALUES | {
@@ -110,8 +103,9 @@ class Draw:
                 "node near avoid target": [*nodes, *nodes, STORE, STORE, "", "n9"],
                 "Await.node": [*nodes, *run.world.model.purges],
                 "PutGroup.node BeginGroup.node GetGroup.near": nodes,
-                "AskNode.target": [f"node/{name}" for name in nodes],
+                "AskNode.target": addresses,
                 "blocks": [(0,), range(spec.key.blocks)[::-1]],
+                "cut_off": [addresses[:1], addresses[1:2], addresses[1:], addresses],
                 "unreachable": [nodes[:1], nodes],
                 "copy move": [*copies, run.first_copies.get(spec.group, NO_COPY)],
                 "expected_epoch": [1, group.epoch if group else 0],
@@ -131,10 +125,7 @@ class Draw:
         if kind is commands.Evict:
             given.setdefault("for_rewrite", self.number % 6 == 1)
         for field in fields(kind):
-            if (
-                field.name in RUN_FIELDS + LINK_FIELDS
-                or f"{kind.__name__}.{field.name}" in RUN_FIELDS + LINK_FIELDS
-            ):
+            if field.name in RUN_FIELDS or f"{kind.__name__}.{field.name}" in RUN_FIELDS:
                 continue
             if field.name not in given and (field.default is NOTHING or self.rng.random_below(2)):
                 given[field.name] = self._draw_field(kind, field)
@@ -220,6 +211,7 @@ def send_request_and_hint(run: Run, client: int, node: int, dice: int) -> None:
             "copy": [copy.id],
             "after": [NO_COPY],
             "reads": [((copy.id, 2),)],
+            "HaveRead.chunks": [((copy.id, 3),)],
             "blocks": [(0,), (0, 0)],
         }
         run.engine.send(process.address, draw.build(kind))

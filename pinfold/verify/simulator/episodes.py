@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import Any, Final
 
 from pinfold.core import answers, commands, reports
@@ -255,6 +256,20 @@ def _use_on_failing_disk(
     walk.send(session, walk.rng.pick((commands.Pin(key), commands.PinPrefix((key,)), put)))
 
 
+def look_up_behind_broken_links(walk: Walker) -> None:
+    """Copy a group to every node, and look it up as callers that each cannot reach one."""
+    key = _pick_readable(walk)
+    nodes = walk.list_live_nodes()
+    for node in nodes:
+        walk.send(walk.pick_session(), commands.Replicate(key, node.name))
+        finish_work(walk, key)
+    for lost, own in permutations(nodes, 2):
+        lookup = commands.Locate(PROBE, walk.token, (key,), host=own.host, cut_off=(lost.address,))
+        lookup.near = walk.rng.pick((own.name, own.name, lost.name, NodeName("")))
+        lookup.for_read = walk.rng.flip_coin()
+        walk.step(lookup)
+
+
 def purge_held_group(walk: Walker) -> None:
     """Run the passes of a purge while a pin keeps one of its groups."""
     key = _pick_readable(walk)
@@ -348,5 +363,5 @@ def restart_during_cleanup(walk: Walker) -> None:
 
 EPISODES: Final = (
     *(share_prefix_pins, load_from_store, disturb_move, put_under_pressure) * 2,
-    *(purge_held_group, reach_limits, restart_during_cleanup),
+    *(purge_held_group, reach_limits, restart_during_cleanup, look_up_behind_broken_links),
 )

@@ -12,7 +12,7 @@ from typing import Final
 
 from pinfold.backends.metadata.memory import Fault
 from pinfold.backends.tier import TierFull, TierIo
-from pinfold.core.client.calls import CloseSessionOp, Do
+from pinfold.core.client.calls import CloseSessionOp, Do, StreamReport
 from pinfold.core.commands import OpenSession, Pin
 from pinfold.core.effects import Instance
 from pinfold.core.events import QuarantineLifted, TierWithdrawn, WriterUncertain
@@ -55,6 +55,7 @@ from pinfold.verify.simulator.model import (
 from pinfold.verify.simulator.node_walk import NodeWalk
 from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.runs import branch, drain_runs, put_runs
+from pinfold.verify.simulator.sequences import sequence
 
 MESSAGES_LOST = "messages lost"
 MESSAGES_REPEATED = "messages repeated"
@@ -247,14 +248,10 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     _schedule_recovery(run, length, restart_directory)
 
 
-def _is_directory_healthy(run: Run) -> bool:
-    return DIRECTORY in run.world.members and not (run.world.deposed or run.world.store.is_faulty)
-
-
 @set_action_name("depose")
 def start_second_directory(run: Run, length: int) -> None:
     world = run.world
-    if not _is_directory_healthy(run):
+    if not world.is_directory_healthy:
         return
     run.count("directories deposed")
     world.start_superseding_directory()
@@ -268,7 +265,7 @@ def back_up_or_restore_metadata(run: Run, kind: int, length: int) -> None:
     A restore uses either the backup or the contents of the nodes and shared stores.
     """
     world = run.world
-    if world.shape.memory or not _is_directory_healthy(run):
+    if world.shape.memory or not world.is_directory_healthy:
         return
     if kind == 0 or world.backup is None:
         world.backup = world.store.copy(), world.model.copy()
@@ -284,7 +281,7 @@ def roll_back(run: Run, length: int) -> None:
     world = run.world
     if world.backup is None:
         back_up_or_restore_metadata(run, 0, length)
-    elif _is_directory_healthy(run):
+    elif world.is_directory_healthy:
         recovery.roll_back_metadata(world, *world.backup, 300 + FAULT_DURATIONS_MS[length] // 4)
         run.on_metadata_restored()
         world.backup = None
@@ -567,6 +564,19 @@ def signal(run: Run, client: int, node: int, dice: int) -> None:
     if process:
         NodeWalk(process.machine, process.now_ms(), Rng(dice)).run()
     send_request_and_hint(run, client, node, dice)
+    report_stream(run, client, node, is_open=dice % 4 > 0)
+
+
+def report_stream(run: Run, client: int, node: int, *, is_open: bool) -> None:
+    """Tell a client that its streams to a node are open or closed, and that requests progress."""
+    process = run.world.members.get(CLIENTS[client])
+    target = select_node_process(run, node)
+    if process and target and not process.paused:
+        run.count("stream reports")
+        exchanges = process.machine.state.exchanges.items()
+        moving = tuple([token for token, each in exchanges if each.target == target.address])
+        report = StreamReport(target.address, is_open, moving)
+        process.loop.driver.handle(report, process.now_ms())
 
 
 def _select_tier(run: Run, node: int, tier: int) -> SimTier | None:
@@ -674,5 +684,19 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 _DRAWN: Final[tuple[Action, ...]] = call, prompt, signal
 ACTIONS: Final[dict[str, Action]] = {
     action.__name__: action
-    for action in (*CLIENT_ACTIONS, *_DRAWN, put_runs, branch, drain_runs, *FAULT_COUNTERS)
+    for action in (
+        *CLIENT_ACTIONS,
+        *_DRAWN,
+        put_runs,
+        branch,
+        drain_runs,
+        sequence,
+        *FAULT_COUNTERS,
+    )
 }
+
+
+def is_fault(action: Action) -> bool:
+    """Return whether an action gives servers a reason to warn. Some counted ones are only calls."""
+    is_counted = action in FAULT_COUNTERS or action is sequence
+    return is_counted and action not in (purge_groups, create_hot_spot, put_copies)

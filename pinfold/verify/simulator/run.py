@@ -32,6 +32,7 @@ from pinfold.verify.simulator.fault_actions import (
     MESSAGES_LOST,
     MESSAGES_OVERTAKEN,
     MESSAGES_REPEATED,
+    is_fault,
 )
 from pinfold.verify.simulator.model import GROUPS, Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
@@ -228,6 +229,7 @@ def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
     weights = {action: weight * rng.pick((0, 1, 1)) for action, weight in CLIENT_ACTIONS.items()}
     weights |= {action: weight * rng.pick((0, 0, seed % 3)) for action, weight in faults.items()}
     weights |= _weigh(put_runs=24, branch=16, drain_runs=1) if has_runs(seed) else {}
+    weights |= _weigh(sequence=4) if has_runs(seed) and seed % 3 else {}
     table = build_action_table(weights | _weigh(advance=80, prompt=rng.pick((0, 8, 24)), signal=8))
     for index, kind in enumerate(OPERATIONS):
         weight = rng.pick((0, 1, 4)) * (1 + 3 * (kind in CALLS)) + 8 * (kind is CALLS[0])
@@ -290,14 +292,14 @@ def run_simulation(
     run = Run(shape, tail)
     done: list[Step] = []
     try:
-        run.start()
+        _start_without_faults(run)
         with replace_constants(shape.settings.get("constants", {})):
             for name, args in actions(run):
                 done.append((name, args))
                 run.world.trace.record_event(
                     run.world.now, "*", f"{name} {' '.join(map(str, args))}"
                 )
-                ACTIONS[name](run, *args)
+                _execute_action(run, name, args)
             run.faults = count_faults(run)
             quiesce_and_check(run)
     # Any exception becomes a `Failure`, so that the run can be reproduced.
@@ -305,6 +307,17 @@ def run_simulation(
         run.faults = run.faults or count_faults(run)
         return Failure(seed, done, error, run)
     return run
+
+
+def _start_without_faults(run: Run) -> None:
+    run.world.log.excuses.had_fault = run.world.shape.wire.loss > 0
+    run.start()
+
+
+def _execute_action(run: Run, name: str, numbers: Sequence[int]) -> None:
+    action = ACTIONS[name]
+    run.world.log.excuses.had_fault |= is_fault(action)
+    action(run, *numbers)
 
 
 def count_faults(run: Run) -> dict[str, int]:
@@ -396,7 +409,7 @@ class ScenarioRunner:
             raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
         self.run = Run(PROFILES[profile].make_shape(seed))
-        self.run.start()
+        _start_without_faults(self.run)
 
     def execute_line(self, args: Sequence[str]) -> None:
         """Execute one line: an action, or `rest` to quiesce the cluster."""
@@ -406,7 +419,7 @@ class ScenarioRunner:
                 self.lines.append("at rest")
             else:
                 name, numbers = parse_step(args)
-                ACTIONS[name](self.run, *numbers)
+                _execute_action(self.run, name, numbers)
 
 
 def format_scenario(seed: int, profile: str, steps: Iterable[Step], notes: Sequence[str]) -> str:

@@ -25,7 +25,7 @@ from pinfold.verify.simulator.probes import PROBE
 from pinfold.verify.simulator.walker import Walker
 
 
-def _pick_stretch(rng: Rng) -> list[commands.Spec]:
+def pick_stretch(rng: Rng) -> list[commands.Spec]:
     """Return consecutive chunks of a chain, with the equal options that a run needs."""
     chain = SPECS[rng.pick((6, 12, 12)) :][:6][rng.pick((0, 0, 1, 3)) :][: rng.pick((2, 3, 6))]
     ttl_ms = rng.mostly(0, 900)
@@ -47,7 +47,7 @@ def put_runs(run: Run, client: int, dice: int) -> None:
     was_paused = process.paused
     process.paused = True
     is_new = rng.random_below(2)
-    for spec in _pick_stretch(rng):
+    for spec in pick_stretch(rng):
         op = run.add_new_content(PutGroup(spec, (), **options), None if is_new else 0)
         run.submit_call(process.address, op, 1_500)
     process.paused = was_paused
@@ -57,7 +57,7 @@ def put_runs(run: Run, client: int, dice: int) -> None:
 def branch(run: Run, client: int, dice: int) -> None:
     """Look up and read a prompt that leaves a chain early, which may copy a run's head."""
     rng = Rng(dice)
-    shared = [spec.group for spec in _pick_stretch(rng)[: rng.pick((1, 1, 2, 4))]]
+    shared = [spec.group for spec in pick_stretch(rng)[: rng.pick((1, 1, 2, 4))]]
     lookup = commands.Locate(ENGINE, "", (*shared, SPECS[23].group), chain=True)
     for op in (Ask(lookup), *map(GetGroup, shared)):
         run.submit_call(CLIENTS[client], op, 1_000)
@@ -72,7 +72,7 @@ def overlap_runs(walk: Walker) -> None:
     assert walk.model is not None
     rng = walk.rng
     session = walk.pick_session()
-    specs = _pick_stretch(walk.rng)[:3]
+    specs = pick_stretch(walk.rng)[:3]
     chunks = tuple([spec.group for spec in specs])
     version = rng.random_below(2)
     numbers = [GROUP_NUMBERS[chunk] for chunk in chunks]

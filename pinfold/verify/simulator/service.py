@@ -27,6 +27,8 @@ def check_service(run: Run) -> None:
     shape = run.world.shape
     if not any(line.quarantined for line in run.world.model.view.status.nodes):
         _check_puts(run)
+    if shape.settings:
+        run.world.log.excuses.had_fault = True  # the checks below hang the store or kill a node
     if shape.settings and shape.with_store and shape.spill:
         _check_slow_and_hung_store(run)
     if any(entry.copies > 1 for entry in run.world.model.entries.values()):

@@ -122,4 +122,6 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
     )
     if rng.random_below(100) < 10:
         shape.settings["constants"] |= SPLIT_TABLES
+    # Groups of more than one block are large enough for streams.
+    shape.settings["constants"]["client.rpc.STREAMED_BYTES_MIN"] = 32
     return shape

@@ -115,6 +115,8 @@ class Walker:
         sequence = low if waiting else low + ahead
         command = commands.Command(state.sessions[session].client, session, sequence, low, body)
         command.knows_runs = knows_runs
+        if state.nodes and self.rng.one_in(8):
+            command.cut_off = (self.rng.pick(self.list_nodes()).address,)
         tenant, slash, _ = state.sessions[session].name.partition("/")
         self.step(ForTenant(tenant, command) if slash else command)
         return getattr(self.state.answers.get((session, sequence)), "answer", None)

@@ -32,7 +32,7 @@ from pinfold.core.ids import CopyId, NodeName, Tier
 from pinfold.core.node import Node
 from pinfold.loops.client import CallFailed, ClientLoop
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
-from pinfold.loops.logs import Log
+from pinfold.loops.logs import LEVELS
 from pinfold.loops.node import NodeLoop
 from pinfold.loops.roles import Roles
 from pinfold.transport.inproc import Faults, InprocWire
@@ -60,9 +60,9 @@ from pinfold.verify.simulator.faulty_io import (
 )
 from pinfold.verify.simulator.monitor import MonitoredMachine, follow_term
 from pinfold.verify.simulator.process import SimExecutor, SimProcess
+from pinfold.verify.simulator.server_log import ServerLog
 from pinfold.verify.simulator.trace import Trace
 
-SILENT = Log("simulator", threshold=1_000)
 RESCAN_DELAY_MS = 1_000
 ERASE_MS = 20
 DEPOSED_SHARE = 4
@@ -86,6 +86,10 @@ class World(Cluster):
         self.rng = Rng(shape.seed)
         allowlist: Any = SimpleNamespace(role_of=self._get_role, version="")
         self.roles = Roles(allowlist) if shape.tenant else None
+        self.log = ServerLog("simulator", LEVELS["warning"])
+        self.log.excuses.has_confined_client = bool(shape.tenant)
+        self.older_nodes: set[str] = set()
+        """The nodes that restart on a release without runs."""
         self.resized: dict[str, ClusterShape] = {}
         """The capacities with which nodes restart, by name."""
         self.wire = InprocWire(
@@ -173,7 +177,7 @@ class World(Cluster):
             process,
             process,
             partial(self._reopen_store, process),
-            SILENT,
+            self.log,
             identity=ShardIdentity(
                 cluster=CLUSTER, floor=self.skip_revisions if has_floor else int
             ),
@@ -290,12 +294,14 @@ class World(Cluster):
         )
         found: deque[Found | Damage] = deque()
         config = make_node_config(self.resized.get(name, self.shape), name, address)
+        if name in self.older_nodes:
+            config = evolve(config, runs_in_memory=0)
         process.loop = NodeLoop(
             Node(self.shape.apply_settings("node", config), f"{name}-{boot}"),
             process,
             process,
             process.executor,
-            SILENT,
+            self.log,
             folders={NodeName(name): disk, **stores},
             found=found,
             roles=self.roles,
