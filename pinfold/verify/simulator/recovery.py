@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.ids import CopyId
 from pinfold.verify.promises import observe
 from pinfold.verify.reference import Reference
+from pinfold.verify.reference.view import READABLE_ROLES
 from pinfold.verify.simulator.checks import make_violation
-from pinfold.verify.simulator.config import CLUSTER, DIRECTORY
+from pinfold.verify.simulator.config import CLUSTER, DIRECTORY, STORE
 from pinfold.verify.simulator.faulty_io import SimStore
 from pinfold.verify.simulator.world import World
 
@@ -44,12 +46,20 @@ def restore_metadata(world: World, backup: SimStore | None, model: Reference | N
     ready = Directory(world.config, state).restore(
         0, beyond, cluster=CLUSTER if backup is None else ""
     )
+    kept = _list_readable_objects(world.model)
     world.model.restore(model, observe(world.config, state))
+    # A backup lists the objects that were freed after it, until the next scan of the store.
+    world.damaged.update(dict.fromkeys(sorted(_list_readable_objects(world.model) - kept)))
     store.fence(state.meta.term)
     store.commit(ready.persist)
     store.sync()
     store.on_commit = world.on_commit
     world.store = store
+
+
+def _list_readable_objects(model: Reference) -> set[CopyId]:
+    copies = model.view.iter_copies_at(STORE)
+    return {copy.copy for copy, _ in copies if copy.role in READABLE_ROLES}
 
 
 def _reopen_without_latency(world: World, store: SimStore) -> None:
