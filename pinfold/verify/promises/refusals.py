@@ -190,7 +190,8 @@ def _may_skip(step: Step, group: GroupId, reason: str) -> bool:
     readable = list_readable(state, group)
     match reason:
         case "Unreadable":
-            return all(get_tier(state, copy) >= Tier.SSD for copy in readable)
+            reachable = [copy for copy in readable if copy.node not in step.cut_off]
+            return all(get_tier(state, copy) >= Tier.SSD for copy in reachable)
         case "Leaving":
             return state.groups[group].leaving
         case "TooManyHolds":

@@ -88,11 +88,13 @@ def _judge_health(node: NodeLine) -> _Health:
     return _Health.GOOD
 
 
-def find_spare_node(model: ModelState, group: Described, view: View) -> NodeLine | None:
+def find_spare_node(
+    model: ModelState, group: Described, view: View, avoid: tuple[str, ...] = ()
+) -> NodeLine | None:
     """Return a healthy node without a copy of a group that clearly has space for one."""
     holders = [copy.node for copy in group.copies]
     for node in view.list_nodes():
-        if not node.ready or node.symptoms or node.draining or node.node in holders:
+        if not node.ready or node.symptoms or node.draining or node.node in (*holders, *avoid):
             continue
         is_suitable = fits(model, node, group.spec.slots) and model.can_fetch(node.node, group)
         if is_suitable and not is_under_pressure(model, group.spec, node.node, view):

@@ -94,12 +94,16 @@ def refuse_replicate(call: Call, request: commands.Replicate, group: Described) 
 def refuse_without_spare_node(call: Call, request: commands.Replicate, group: Described) -> Causes:
     """REFUSE-2: the directory finds a node for a group's second copy if one clearly has space."""
     has_only_owner = all(copy.role is AUTHORITATIVE for copy in group.copies)
-    if not has_only_owner or not capacity.find_spare_node(call.model, group, call.view):
+    spare = capacity.find_spare_node(call.model, group, call.view, avoid=call.cut_off)
+    if not has_only_owner or not spare:
         yield may("NodeNotReady")
         yield may("NoSpace")
         yield may("AlreadyThere")
     if not request.copies:
         yield may("NoSpace")  # the least full node by capacity may still lack space
+    for node in _list_candidate_nodes(call, group):
+        if not capacity.has_space(call.model, node, group.spec.slots):
+            yield may("NoSpace")  # placement may prefer this node, which evicts before the retry
 
 
 def refuse_second_replica(call: Call, request: commands.Replicate, group: Described) -> Causes:
@@ -108,6 +112,8 @@ def refuse_second_replica(call: Call, request: commands.Replicate, group: Descri
     for node in _list_replica_nodes(call, group):
         if not capacity.fits(call.model, node, group.spec.slots):
             yield may("TooLarge")  # the node has shrunk since it got its replica
+        if node.node in call.cut_off:
+            continue  # this replica is of no use to the caller
         if is_healthy and not request.copies and call.model.can_fetch(node.node, group):
             yield must("AlreadyThere")
 
