@@ -189,6 +189,7 @@ def test_bucket_misconfiguration_gives_clear_error(
     assert (node.returncode, message in node.stderr, "Traceback" in node.stderr) == (1, True, False)
 
 
+@pytest.mark.server_warns("storage I/O failed")
 def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, monkeypatch):
     """A new cluster that is restored from the bucket alone then serves the same groups."""
     monkeypatch.chdir(tmp_path)
@@ -252,6 +253,7 @@ def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, 
 
 
 @pytest.mark.slow
+@pytest.mark.server_warns("storage I/O failed")
 def test_cluster_survives_expiry_and_store_faults(bucket_url):
     values = {"stores": f"cold={bucket_url},1GiB", "node.dram": "8MiB", "node.ssd": "0"}
     data = [os.urandom(1 << 16)] * 2

@@ -486,6 +486,7 @@ def test_doctor_names_nodes_unreachable_from_this_host(
 
 
 @pytest.mark.processes
+@pytest.mark.server_warns("storage I/O failed")
 def test_doctor_names_a_node_with_a_missing_disk(cli: Cli, cluster: LocalCluster) -> None:
     key = Key("tests", "model", "1", Layout(), "on a disk", 1)
     disk = cluster.data / "n1" / "ssd"

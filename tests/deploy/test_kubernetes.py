@@ -237,6 +237,7 @@ def test_stop_that_cannot_drain_is_limited_to_a_minute() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.server_warns("not permitted for the key's role")
 def test_drain_waits_only_while_it_advances(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -258,6 +258,7 @@ def test_drain_and_engine_crash_keep_hits_and_free_holds(
 
 
 @SLOW
+@pytest.mark.server_warns("storage I/O failed", "damaged copy")
 def test_pinfold_detects_disk_corruption_that_vllm_file_tier_misses(
     tmp_path: Path, model: Path, reference_output: dict[str, Any]
 ) -> None:

@@ -385,6 +385,7 @@ def test_holds_moves_and_evictions_increase_their_metrics(
 
 
 @pytest.mark.processes
+@pytest.mark.server_warns("dropped a message", "storage I/O failed")
 def test_bad_messages_and_corruption_increase_error_metrics(
     cluster: LocalCluster, cache: Connection
 ) -> None:
@@ -423,6 +424,7 @@ def test_bad_messages_and_corruption_increase_error_metrics(
 
 
 @pytest.mark.processes
+@pytest.mark.server_warns("storage I/O failed")
 def test_unreadable_file_counts_as_a_disk_error(cluster: LocalCluster, cache: Connection) -> None:
     put_group(cache, "loop", node="n1", tier=Tier.SSD)
     copy = cache.describe(make_key("loop")).copies[0].copy

@@ -422,6 +422,7 @@ def test_up_starts_cells_with_keys_and_a_shared_store(tmp_path):
 
 
 @pytest.mark.nightly
+@pytest.mark.server_warns("refused a message")
 def test_connection_limits_are_configurable():
     refused = pytest.raises(pinfold.CallFailed)
     with (

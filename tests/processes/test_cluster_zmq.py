@@ -331,6 +331,7 @@ def cli_without_cluster(capfd: pytest.CaptureFixture[str]) -> Cli:
     return make_cli_runner(capfd)
 
 
+@pytest.mark.server_warns("refused a message")
 def test_malformed_frames_do_not_crash_servers(cluster: LocalCluster, cache: Connection) -> None:
     put_group(cache, "still here")
     context = zmq.Context()
@@ -477,6 +478,7 @@ def is_running(pid: int) -> bool:
     return state != "Z"
 
 
+@pytest.mark.server_warns("cannot serve")
 def test_failed_cluster_start_reports_the_cause_and_cleans_up(tmp_path: Path) -> None:
     (tmp_path / "directory").mkdir()
     (tmp_path / "directory" / "other.txt").write_text("x")

@@ -41,6 +41,7 @@ def cluster_fixture():
         yield started
 
 
+@pytest.mark.server_warns("storage I/O failed")
 def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
     buffer = pinfold.shared_buffer(MIB)
     content = os.urandom(MIB)

@@ -105,6 +105,7 @@ def secured_cluster() -> Iterator[SecuredCluster]:
         yield SecuredCluster(cluster)
 
 
+@pytest.mark.server_warns("dropped a message")
 def test_forged_free_order_is_rejected(secured_cluster: SecuredCluster) -> None:
     node = secured_cluster.routes["a"].address
     with secured_cluster.connect("admin") as cache:
@@ -122,6 +123,7 @@ def test_forged_free_order_is_rejected(secured_cluster: SecuredCluster) -> None:
     assert secured_cluster.is_group_intact()
 
 
+@pytest.mark.server_warns("refused a message")
 def test_client_cannot_impersonate_the_directory(secured_cluster: SecuredCluster) -> None:
     node = secured_cluster.routes["a"].address
     attacker = secured_cluster.open_wire("client:b", "client/mallory")
@@ -135,6 +137,7 @@ def test_client_cannot_impersonate_the_directory(secured_cluster: SecuredCluster
     assert secured_cluster.is_group_intact()
 
 
+@pytest.mark.server_warns("dropped a message")
 def test_client_key_cannot_send_node_reports(secured_cluster: SecuredCluster) -> None:
     with secured_cluster.connect("admin") as cache:
         before = cache.status().nodes[0]
@@ -167,6 +170,7 @@ def test_client_key_cannot_send_node_reports(secured_cluster: SecuredCluster) ->
         assert dict(after.counters)["process.dropped"] >= 1
 
 
+@pytest.mark.server_warns("dropped a message", "refused a request")
 def test_node_key_cannot_make_client_calls(secured_cluster: SecuredCluster) -> None:
     make_key(secured_cluster.folder, "node:n2")
     with secured_cluster.connect("node:n2") as cache:
@@ -175,6 +179,7 @@ def test_node_key_cannot_make_client_calls(secured_cluster: SecuredCluster) -> N
         assert expect_refusal(lambda: cache.run(query), "Forbidden").refusal.check == "role"
 
 
+@pytest.mark.server_warns("denied access", "refused a request")
 def test_tenant_cannot_see_groups_of_other_tenants(secured_cluster: SecuredCluster) -> None:
     foreign_route = secured_cluster.routes["a"]
     with secured_cluster.connect("client:b") as cache:
@@ -245,6 +250,7 @@ def test_only_admin_and_owning_tenant_can_mmap_node_memory(secured_cluster: Secu
             assert slab.find_entry(secured_cluster.routes["a"].group) is None
 
 
+@pytest.mark.server_warns("refused a message", "refused a request", "dropped a message")
 def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredCluster) -> None:
     file = make_key(secured_cluster.folder, "client:a", "second")
     public = read_key(file).pair.public
@@ -271,6 +277,7 @@ def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredClus
     assert secured_cluster.is_group_intact(), "the tenant's other key still works"
 
 
+@pytest.mark.server_warns("refused a message")
 def test_client_without_an_access_key_is_rejected(secured_cluster: SecuredCluster) -> None:
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
         probe.fetch_status(secured_cluster.cluster.endpoint, 300)
@@ -285,6 +292,7 @@ def test_client_without_an_access_key_is_rejected(secured_cluster: SecuredCluste
         assert (wire.counters.received, list(wire.counters.problems)) == (0, ["UnknownKey"])
 
 
+@pytest.mark.server_warns("refused a message")
 def test_client_key_is_ignored_by_a_cluster_without_keys(
     secured_cluster: SecuredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

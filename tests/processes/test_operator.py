@@ -148,6 +148,7 @@ def test_copied_local_cache_opens_with_stale_metadata(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.server_warns("until the metadata store is writable")
 def test_directory_on_a_full_disk_serves_reads_and_recovers():
     def fail_put_and_read_trouble(cache):
         with pytest.raises(pinfold.CallFailed):

@@ -140,6 +140,7 @@ def test_two_zeroed_responses_to_one_request_do_not_fail_the_read(cache, monkeyp
 
 
 @pytest.mark.parametrize("size", [4 * KIB, 4 * MIB])
+@pytest.mark.server_warns("storage I/O failed")
 def test_corrupt_memory_is_discarded_and_another_copy_is_read(cluster, cache, size):
     key = make_key()
     block = os.urandom(size)

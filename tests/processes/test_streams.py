@@ -133,6 +133,7 @@ def store_changed_chunks(cache, **options):
     return chain[0], cache._run_requests(requests, 0)[0]
 
 
+@pytest.mark.server_warns("storage I/O failed")
 def test_only_a_run_with_one_copy_skips_the_hash_and_every_use_verifies(stack):
     cluster = start_cluster(stack, ("n1", "n2"), "256MiB")
     cache = stack.enter_context(connect(cluster, "admin"))
@@ -227,6 +228,7 @@ def test_forked_child_does_not_keep_a_writers_slots(cluster, stack):
     assert cache.await_gone(key, timeout_ms=10_000).outcome == "gone"
 
 
+@pytest.mark.server_warns("refused a message", "refused a request")
 def test_revocation_ends_streams_and_fails_a_direct_write(stack):
     cluster = start_cluster(stack)
     key = make_key()
@@ -244,6 +246,7 @@ def test_revocation_ends_streams_and_fails_a_direct_write(stack):
     assert admin.await_gone(key).outcome == "gone"
 
 
+@pytest.mark.server_warns("refused a request")
 def test_another_tenants_stream_gets_neither_the_slab_nor_the_blocks(cluster):
     with connect(cluster) as owner, connect(cluster, "client:b") as other:
         copy = owner.put_cache(make_key(), [bytes(MIB)]).copy
@@ -254,6 +257,7 @@ def test_another_tenants_stream_gets_neither_the_slab_nor_the_blocks(cluster):
 
 
 @both_paths
+@pytest.mark.server_warns("refused a message")
 def test_ticket_without_its_secret_opens_no_stream(cluster, monkeypatch, is_remote):
     with connect(cluster, is_remote=is_remote) as cache:
         address = find_address(cluster, cache)
@@ -268,6 +272,7 @@ def test_ticket_without_its_secret_opens_no_stream(cluster, monkeypatch, is_remo
             wait_until(stream.has_input, "the node has closed the stream")
 
 
+@pytest.mark.server_warns("refused a message")
 def test_encrypting_node_takes_no_plain_messages_on_its_stream_port(cluster):
     with connect(cluster, is_remote=True) as cache:
         address = find_address(cluster, cache)
@@ -341,6 +346,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("call", ["get", "put"])
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.server_warns("refused a message")
 def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
     def tamper(frames):
         for frame in frames:
@@ -363,6 +369,7 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
         assert cache.find_prefix([old, new]) == 1
 
 
+@pytest.mark.server_warns("dropped a message")
 def test_client_can_neither_take_nor_release_a_streams_guard(cluster):
     node = cluster.nodes["n1"].endpoint
     with connect(cluster, "admin") as cache, begin_write(cluster, cache, make_key(), bytes(MIB)):

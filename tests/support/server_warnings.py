@@ -26,6 +26,8 @@ BUSY_HOST = (
     "the directory is not responding",
     "cannot synchronize with etcd",
     "stepping down",
+    "an unfinished write occupies slots",
+    "waiting for the lease of the previous node",
     # Another test took a free port first, or its peers still dial a port that it has given up.
     ADDRESS_IN_USE,
     "WrongStore",
@@ -46,6 +48,8 @@ class ClusterLogs:
 
     def __init__(self, cluster: LocalCluster, expected: set[str]) -> None:
         self.expected = {*BUSY_HOST, *expected}
+        if cluster.config.settings.node.tenant:
+            self.expected.add("node.tenant dedicates")  # advice about the test's own setting
         self._cluster = cluster
         # A cluster on a used data folder appends to its predecessor's logs.
         self._offsets = {path: path.stat().st_size for path in self._list_files()}

@@ -58,6 +58,7 @@ def test_doctor_and_status_report_on_a_limited_role(tmp_path, capfd):
             assert "authentication failed" in run_doctor(cli, "--set", "etcd.user=root", code=1)
 
 
+@pytest.mark.server_warns("refused a message")
 def test_status_tells_a_rejected_key_from_a_silent_cell(capfd):
     options = ClusterOptions(("n1",), values=VALUES, keys=True)
     with LocalCluster(options) as first, LocalCluster(options) as second:

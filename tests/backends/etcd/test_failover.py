@@ -289,6 +289,9 @@ def test_deployment_files_and_keys_configure_a_standby(etcd_server, tmp_path):
 
 
 @pytest.mark.nightly
+@pytest.mark.server_warns(
+    "until the metadata store is writable", "term ended", "commits keep failing"
+)
 def test_writes_resume_after_recovery_from_full_etcd_quota(tmp_path):
     """Queries still work while etcd is at its storage quota.
 
