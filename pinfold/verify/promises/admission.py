@@ -60,7 +60,7 @@ def _list_roomy_nodes(step: Step, watermark: int) -> list[NodeName]:
     return [
         node.name
         for node in _list_open_nodes(step, put.spec)
-        if node.name not in (put.avoid, *put.unreachable)
+        if node.name not in (put.avoid, *put.unreachable, *step.cut_off)
         if (step.before.used.get(node.name, 0) + put.spec.slots) * 1000 <= watermark * node.capacity
     ]
 
@@ -69,7 +69,7 @@ def _list_roomy_nodes(step: Step, watermark: int) -> list[NodeName]:
 def check_put_avoids_unreachable_nodes(step: Step) -> None:
     """CAP-2: a put goes to a node that its caller avoids only if no other has space."""
     put = step.event
-    if not put.wait and step.answer.node in (put.avoid, *put.unreachable):
+    if not put.wait and step.answer.node in (put.avoid, *put.unreachable, *step.cut_off):
         roomy = _list_roomy_nodes(step, watermark=1000)
         require(not roomy, "CAP-2", "{} passes over {}", put, roomy)
 
@@ -202,7 +202,9 @@ def check_put_evicts_within_quota(step: Step) -> None:
     refusal = step.answer.refusal
     if (refusal.reason, refusal.check) != ("NoSpace", "quota") or not _is_lone_new_put(step):
         return
-    if put.avoid or put.unreachable or state.recounting is not None or _is_above_quota(step):
+    if put.avoid or put.unreachable or step.cut_off:
+        return
+    if state.recounting is not None or _is_above_quota(step):
         return
     own = [group for group in state.groups.values() if group.spec.key.tenant == put.spec.key.tenant]
     is_blocked = any(_may_block_quota(state, group) for group in own)
@@ -288,7 +290,7 @@ def check_put_evicts_instead_of_failing(step: Step) -> None:
     has_quota = step.find_quota(put.spec.key.tenant)
     if step.answer.refusal.check != "has_room" or has_quota or not _is_lone_new_put(step):
         return
-    excused = {*state.slow_to_free, *state.shrunk, put.avoid, *put.unreachable}
+    excused = {*state.slow_to_free, *state.shrunk, put.avoid, *put.unreachable, *step.cut_off}
     for node in _list_open_nodes(step, put.spec):
         kept = _count_unevictable_slots(state, node.name, put.spec.priority)
         is_full = kept + put.spec.slots > node.capacity

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Do, Done, Failed, GetGroup, PutGroup
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -135,6 +134,9 @@ class Operations:
 
     def _check_records_have_older_format(self) -> None:
         """RUN-3: after a drain of the runs, a directory of release 0.4 can read every record."""
+        # The codec needs msgspec, which the other profiles do without.
+        from pinfold.backends.metadata.records import RecordCodec
+
         directory = self._world.directory
         if not directory or directory.state.draining_runs is None:
             return  # a restart or another caller has ended the drain
