@@ -181,6 +181,8 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
     """
     state = ctx.state
     config = ctx.config
+    if location in state.expiring_nodes:
+        return False  # the node has died since the request, but some copies are still ranked
     if location in state.comparing and not state.links[location].ready:
         return False  # the node's copies are returning, so only some of them are ranked
     slots = 0 if capacity.is_shrinking(ctx, location) else slots

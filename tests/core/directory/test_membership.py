@@ -22,6 +22,7 @@ from tests.support.directory_harness import (
     DirectoryHarness,
     group_id_of,
     make_inventory_entry,
+    make_spec,
 )
 from tests.support.node_harness import NodeHarness
 
@@ -448,3 +449,17 @@ def test_brief_return_restarts_the_time_until_a_node_is_forgotten() -> None:
     assert N1 in world.state.nodes
     world.advance(3_000)
     assert N1 not in world.state.nodes
+
+
+@pytest.mark.parametrize("spill", [False, True])
+def test_request_for_space_ends_with_its_node(spill: bool) -> None:
+    """The copies that are not yet recorded as absent must be neither evicted nor spilled."""
+    world = DirectoryHarness(N1, capacity=6, stores=9, spill=spill, housekeeping_items=1)
+    names = "abcdef"
+    for name in names:
+        world.put(name)
+    refused = world.execute(commands.Create(make_spec("g"), N1))
+    assert refused.refusal.reason == "NoSpace"
+    world.send_heartbeat(N1, last=True)
+    world.tick()
+    assert [world.get_group(name).state for name in names] == [State.LOCAL] * len(names)
