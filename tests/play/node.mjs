@@ -5,7 +5,7 @@ import { loadPyodide } from "../../build/play/node_modules/pyodide/pyodide.mjs";
 
 const file = (name) => new URL(`../../docs/learn/play/files/${name}`, import.meta.url).pathname;
 const python = await loadPyodide({ stdLibURL: file("python_stdlib.zip") });
-python.unpackArchive(new Uint8Array(readFileSync(file("pinfold.zip"))).buffer, "zip");
+python.unpackArchive(new Uint8Array(readFileSync(file("pinfold.tar.xz"))).buffer, "xztar");
 python.runPython(`
 import json, play
 for world, faults in play.WORLDS.items():  # more worlds than the page caches

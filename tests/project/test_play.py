@@ -32,7 +32,7 @@ FILES_MB_MAX = 15
 
 def find_reason_to_skip_tests() -> str:
     """Return why the playground cannot be tested here, or "" if it can."""
-    built = PLAY / "files" / "pinfold.zip"
+    built = PLAY / "files" / "pinfold.tar.xz"
     if shutil.which("node") is None:
         return "node is not on the PATH"
     if not built.is_file():

@@ -9,7 +9,7 @@ const sources = "../../../../build/play/sources.zip";
 const python = await loadPyodide();
 python.unpackArchive(readBytes(sources).buffer, "zip");
 const compileArchive = python.runPython(`
-import io, sys, zipfile
+import io, lzma, sys, tarfile, zipfile
 from importlib._bootstrap_external import _code_to_hash_pyc
 import pkgutil, play, transitions
 for world, faults in play.WORLDS.items():
@@ -29,12 +29,22 @@ def compile_archive(data, drop, optimize):
             elif not entry.is_dir() and not (entry.filename.endswith(".py") and entry.filename.startswith(tuple(drop))):
                 archive.writestr(entry.filename, old.read(entry))
     return new.getvalue()
+
+def convert_to_tar_xz(data):
+    """Compress the files together, which makes the download much smaller."""
+    old, new = zipfile.ZipFile(io.BytesIO(data)), io.BytesIO()
+    with tarfile.open(fileobj=new, mode="w:xz") as archive:
+        for entry in old.infolist():
+            member = tarfile.TarInfo(entry.filename)
+            member.size = entry.file_size
+            archive.addfile(member, old.open(entry))
+    return new.getvalue()
 compile_archive
 `);
 const unusedModules = [
   "_pyrepl/", "curses/", "dbm/", "doctest", "ftplib", "http/", "imaplib", "mailbox", "pdb", "pickletools", "poplib", "pydoc",
   "smtplib", "sqlite3/", "unittest/", "wsgiref/", "xml/", "xmlrpc/",
-  "_pydatetime", "_pyio", "bdb", "html/", "logging/", "optparse", "plistlib", "socketserver", "tarfile", "urllib/request",
+  "_pydatetime", "_pyio", "bdb", "html/", "logging/", "optparse", "plistlib", "socketserver", "urllib/request",
   "_pydecimal", "configparser", "cProfile", "fileinput", "modulefinder", "profile", "pstats", "trace.", "wave", "zoneinfo/",
   "_osx_support", "cmd.", "compileall", "difflib", "getopt", "mimetypes", "netrc", "pyclbr", "symtable", "tabnanny", "timeit", "tracemalloc",
   "multiprocessing/managers", "email/_header_value_parser", "asyncio/windows", "asyncio/proactor_events",
@@ -43,4 +53,5 @@ const unusedModules = [
 ];
 writeFileSync(fileUrl("python_stdlib.zip"), compileArchive(readBytes("python_stdlib.zip"), unusedModules, 2).toJs());
 // Not optimized: the page shows pinfold's docstrings and relies on its assertions.
-writeFileSync(fileUrl("pinfold.zip"), compileArchive(readBytes(sources), ["pinfold/"], 0).toJs());
+const compiled = compileArchive(readBytes(sources), ["pinfold/"], 0);
+writeFileSync(fileUrl("pinfold.tar.xz"), python.globals.get("convert_to_tar_xz")(compiled).toJs());

@@ -4,9 +4,9 @@ import { loadPyodide } from "./files/pyodide.mjs";
 const ready = (async () => {
   const [python, code] = await Promise.all([
     loadPyodide({ indexURL: new URL("files/", import.meta.url).href }),
-    fetch(new URL("files/pinfold.zip", import.meta.url)).then((response) => response.arrayBuffer()),
+    fetch(new URL("files/pinfold.tar.xz", import.meta.url)).then((response) => response.arrayBuffer()),
   ]);
-  python.unpackArchive(code, "zip");
+  python.unpackArchive(code, "xztar");
   return python.pyimport("play");
 })();
 
