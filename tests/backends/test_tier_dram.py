@@ -216,3 +216,25 @@ def test_unverified_seal_refuses_an_impossible_checksum(algorithm, checksum, err
         tier.write(instance, spec, (0, 1), sums, tier.expose(instance, spec, (0, 1))[1])
         with pytest.raises(error):
             tier.seal_unverified(instance, spec, manifest_hash(algorithm, spec.sizes, sums))
+
+
+@pytest.mark.parametrize("size", [0, 1 << 30])
+def test_writer_cannot_resize_the_slab(size):
+    with (
+        closing(DramTier(4)) as tier,
+        os.fdopen(tier.open_for_writing(), "wb") as file,
+        pytest.raises(PermissionError),
+    ):
+        file.truncate(size)
+
+
+def test_direct_write_allocates_no_page(monkeypatch):
+    """The kernel would charge the page to the writer's container."""
+    monkeypatch.setattr("pinfold.backends.tiers.dram.prefault_pages", lambda *_: None)
+    sample = make_sample(1, (50_000,), slots=tuple(range(13)), tier=Tier.DRAM)
+    with closing(DramTier(64)) as tier, os.fdopen(tier.open_for_writing(), "wb") as file:
+        tier.expose(sample.instance, sample.spec, [0])
+        ((start, end),) = tier.locate_in_file(sample.instance, [0])
+        allocated = os.fstat(file.fileno()).st_blocks
+        os.pwrite(file.fileno(), b"x" * (end - start), start)
+        assert os.fstat(file.fileno()).st_blocks == allocated

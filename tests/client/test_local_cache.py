@@ -8,6 +8,7 @@ import os
 import resource
 import subprocess
 import sys
+import tracemalloc
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
@@ -277,3 +278,15 @@ def test_memory_only_local_cache_needs_only_attrs(tmp_path: Path) -> None:
         "",
         "the LMDB store needs py-lmdb 3.0 or newer: pip install '.[server]' in a clone\n",
     )
+
+
+def test_put_to_dram_is_not_copied_because_of_a_disk(tmp_path: Path) -> None:
+    block = bytearray(8 << 20)
+    with pinfold.LocalCache(dram="256MiB", ssd="256MiB", path=tmp_path) as cache:
+        tracemalloc.start()
+        try:
+            cache.put_cache(make_key("a"), [block])
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak < len(block) / 2

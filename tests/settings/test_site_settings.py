@@ -1,5 +1,6 @@
 """`pinfold site`, and the settings that each server derives from its folder."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -178,3 +179,31 @@ def test_key_command_fails_unless_every_cell_confirms(tmp_path, cli, monkeypatch
     remove = ("--key", f"{tmp_path}/directory.key", "--endpoints", "a=:1,b=:2", "keys", "remove")
     assert "cell b: its directory does not answer" in cli(*remove, "node:n1", code=1).err
     cli(*remove, "node:n2", "--cell", "a")
+
+
+@pytest.mark.parametrize(
+    ("flags", "port", "folder"),
+    [
+        ("--tenants chat", 0, "sockets"),
+        ("--tenants chat,search --endpoints h1:7400", 7402, ""),
+        ("--endpoints h1:8002 --set node.bind=:8001", 8003, ""),
+        (
+            "--tenants chat --endpoints h1:1 --set node.stream_port=0 --set node.socket_folder=",
+            0,
+            "",
+        ),
+    ],
+)
+def test_new_site_has_a_stream_port_and_a_socket_folder(tmp_path, cli, flags, port, folder):
+    cli("site", str(tmp_path), *flags.split())
+    node = load(file=tmp_path / "pinfold.toml").settings.node
+    assert (node.stream_port, node.socket_folder) == (port, folder)
+
+
+def test_existing_site_keeps_its_ports_and_sockets(tmp_path, cli):
+    cli("site", str(tmp_path), "--tenants=chat", "--set=node.bind=:7401")
+    file = tmp_path / "pinfold.toml"
+    released = re.sub(r"(stream_port|socket_folder) = .*\n", "", file.read_text())
+    file.write_text(released)
+    cli("site", str(tmp_path))
+    assert file.read_text() == released
