@@ -13,6 +13,8 @@ install_debian_tools() {
   local packages=()
   has java || packages+=(default-jre-headless)
   has chromium || packages+=(chromium)
+  has ip || packages+=(iproute2)
+  has nft || packages+=(nftables)
   has etcd || packages+=(etcd-server)
   has etcdctl || packages+=(etcd-client)
   if [ ${#packages[@]} -eq 0 ] && has promtool; then return; fi

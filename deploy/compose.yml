@@ -1,5 +1,6 @@
 # A single-host cluster with Prometheus and Grafana: `make release`, then `docker compose --file deploy/compose.yml up --build`.
-# All services use host networking and listen only on 127.0.0.1, so local engines, containerized or not, read at full speed.
+# All services use host networking and listen only on 127.0.0.1. Engines in the host's network, of any tenant, get a Unix socket.
+# For shared memory, use compose.shared.yml.
 # The dashboard is at http://127.0.0.1:3000. Status: `docker compose --file deploy/compose.yml exec directory pinfold status`
 name: pinfold
 

@@ -27,7 +27,7 @@
 # that hangs when its pod is deleted ignores SIGTERM for the full ten minutes, unless you pass `--grace-period=60` to
 # `kubectl delete pod`.
 #
-# With `nodes.tenant`, upgrade with `settings: {node.tenant: ""}` before you add a second tenant.
+# With `nodes.shareWith` or `nodes.tenant`, upgrade with `settings: {node.tenant: ""}` before you add a second tenant.
 
 image: pinfold # built from deploy/Containerfile
 imagePullSecrets: [] # [{name: registry}]
@@ -62,13 +62,16 @@ directory:
 
 nodes:
   replicas: 3
-  # Run one node on each selected host instead, in the host's network, for shared-memory reads.
+  # A tenant whose engines get shared memory in their own pods. Runs one node on each selected host instead of
+  # `replicas`, and dedicates its DRAM to that tenant.
+  shareWith: ""
+  # Run one node on each selected host, in the host's network.
   perHost: false
   tenant: "" # the tenant whose engines may map the nodes' DRAM
   dram: 4GiB
   ssd: 50GiB
   storage: auto # `ssd` plus 10%
-  hostPath: "" # with perHost: an existing folder on each host's own disk, which `user` owns
+  hostPath: "" # with shareWith or perHost: an existing folder on each host's own disk, which `user` owns
   # Keep each node's disk in a volume claim. Otherwise a node is drained before its pod stops.
   persistent: false
   storageClassName: ""
@@ -105,4 +108,5 @@ networkPolicy:
   enabled: false
   clients: [] # peers that may use the cache, such as [{namespaceSelector: {matchLabels: {team: serving}}}]
   monitoring: [] # peers that may read the metrics
+  ephemeralPorts: true # also allow ports 32768 to 60999, for nodes of release 0.5 and directories with keys.plain
   hostCIDRs: [] # with nodes.perHost: the hosts' addresses

@@ -51,6 +51,7 @@ spec:
             - {name: PINFOLD_NODE_DRAM, value: "4GiB"}
             - {name: PINFOLD_NODE_EPHEMERAL, value: "true"}
             - {name: PINFOLD_NODE_SSD, value: "50GiB"}
+            - {name: PINFOLD_NODE_STREAM_PORT, value: "37401"}
           lifecycle:
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m]}}
             preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m, --stall=30s]}} # the disk ends with the pod

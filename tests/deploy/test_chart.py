@@ -1,7 +1,7 @@
 """The Helm chart: rendered, installed on a real API server, and run as local processes.
 
 There is no kubelet, so no pod has ever run. The image, probes, scheduling, DNS, IPv6, volumes,
-rolling updates, enforcement of the network policy and shared memory between containers are
+rolling updates and enforcement of the network policy are
 untested. The Prometheus Operator's objects are not checked against its schemas.
 """
 
@@ -72,6 +72,7 @@ def test_plain_manifest_is_current(name):
         (["--set=nodes.dram=much"], "nodes.dram must be a size"),
         (["--set=nodes.hostPath=/mnt/kv"], "needs nodes.perHost"),
         (["--set=nodes.podLabels.app=x"], "podLabels"),
+        (["--set=nodes.shareWith=chat,nodes.tenant=search"], "different tenants"),
         (PER_HOST[:1], "set networkPolicy.hostCIDRs"),
         ([*PER_HOST, "--set=nodes.perHost=true,nodes.tenant=chat"], "its own nodes.nodeSelector"),
     ],
@@ -152,6 +153,20 @@ def test_per_host_node_can_use_the_hosts_disk_and_serve_all_tenants():
     assert list(container["lifecycle"]) == ["postStart"]
     assert "ephemeral-storage" not in container["resources"]["requests"]
     assert read_settings(pod).node.tenant == ""
+
+
+def test_sharing_keeps_the_network_of_existing_per_host_nodes():
+    pod = render_pods(*PER_HOST, "--set=cells[1].nodes.shareWith=chat")["b-node"]
+    assert pod["spec"]["hostNetwork"]
+    assert read_settings(pod).node.socket_folder
+    assert read_settings(pod).node.stream_port == 0
+
+
+def test_network_policy_can_allow_only_fixed_ports():
+    objects = render("--set=cells[0].nodes.shareWith=chat,networkPolicy.ephemeralPorts=false")
+    node = read_settings(objects["DaemonSet", "pinfold-a-node"]["spec"]["template"]).node
+    ports = objects["NetworkPolicy", "pinfold"]["spec"]["ingress"][0]["ports"]
+    assert ports == [{"port": 7400, "endPort": 7401}, {"port": node.stream_port}]
 
 
 def test_scheduling_values_reach_the_pods():
@@ -255,6 +270,8 @@ def test_api_server_installs_and_upgrades_the_chart(tmp_path):
             ),
             "the selected host has a node",
         )
+
+        run("helm", "install", "shared", CHART[1], "-n", "kv", "--set=nodes.shareWith=chat")
 
         for path, directories in (("kubernetes", 1), ("ha/directories.yml", 2)):
             run("kubectl", "apply", "--validate=strict", "-n", "plain", "-f", DEPLOY / path)

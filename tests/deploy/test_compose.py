@@ -136,13 +136,12 @@ def test_compose_image_is_built_once_and_never_pulled():
     assert set(policies.values()) == {(False, "never")}
 
 
-def test_docker_compose_accepts_the_file() -> None:
+@pytest.mark.parametrize("name", ["compose.yml", "compose.shared.yml"])
+def test_docker_compose_accepts_the_file(name: str) -> None:
     found = shutil.which("docker-compose")
     if found is None:
         pytest.skip("docker-compose is not installed")
-    subprocess.run(
-        [found, "--file", DEPLOY / "compose.yml", "config", "--quiet"], timeout=60, check=True
-    )
+    subprocess.run([found, "--file", DEPLOY / name, "config", "--quiet"], timeout=60, check=True)
 
 
 def test_grafana_provisioning_finds_prometheus_and_dashboard() -> None:

@@ -102,6 +102,7 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
         ).stdout
 
     settings = (f"directory.bind={address}", "node.dram=1MiB", "node.ssd=1MiB")
+    settings += (f"node.socket_folder={folder}/sockets",)
     # Check that peers can connect by a host name other than the one the directory advertises.
     address = address.replace("127.0.0.1", "localhost")
     run_pinfold(
@@ -140,6 +141,7 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
                 )
             )
             assert [line["node"] for line in status["nodes"] if line["alive"]] == ["n1", "shared"]
+            assert [each.is_socket() for each in (folder / "sockets").iterdir()] == [True]
             admin = ("--config", config, "--key", folder / "admin.key")
             run_pinfold(
                 *admin,

@@ -12,23 +12,28 @@
     {{- range $key, $value := $own }}{{ $_ := set $merged $key $value }}{{ end }}
     {{- $_ := set $cell $part $merged }}
   {{- end }}
+  {{- $_ := set $cell "hostNetwork" $cell.nodes.perHost }}
+  {{- with $cell.nodes.shareWith }}
+    {{- if ne . ($cell.nodes.tenant | default .) }}{{ fail "nodes.shareWith and nodes.tenant name different tenants" }}{{ end }}
+    {{- $_ := set $cell.nodes "tenant" . }}{{ $_ := set $cell.nodes "perHost" true }}
+  {{- end }}
   {{- if hasKey $cells .name }}{{ fail (printf "cells lists %s twice" .name) }}{{ end }}
   {{- if gt (len $cell.prefix) 42 }}{{ fail (printf "%s exceeds 42 characters: shorten the release or cell name" $cell.prefix) }}{{ end }}
   {{- if and .name (gt (int $cell.directory.replicas) 1) (not $.Values.etcd.endpoints) }}
     {{- fail "standbys need etcd: set etcd.endpoints, or directory.replicas=1" }}
   {{- end }}
   {{- if and $cell.nodes.hostPath (not $cell.nodes.perHost) }}
-    {{- fail "nodes.hostPath needs nodes.perHost: otherwise use nodes.persistent with a local storage class" }}
+    {{- fail "nodes.hostPath needs nodes.perHost or nodes.shareWith: otherwise use nodes.persistent with a local storage class" }}
   {{- end }}
   {{- if $cell.nodes.perHost }}
     {{- if not $cell.nodes.tenant }}{{ fail "with access keys, only one tenant can map a node's memory: set nodes.tenant" }}{{ end }}
-    {{- if or $cell.nodes.persistent (not .name) }}{{ fail "nodes.perHost needs a cell, and cannot be combined with nodes.persistent" }}{{ end }}
+    {{- if or $cell.nodes.persistent (not .name) }}{{ fail "nodes.shareWith or nodes.perHost needs a cell, and cannot be combined with nodes.persistent" }}{{ end }}
     {{- range $cells }}
       {{- if and .nodes.perHost (or (not .nodes.nodeSelector) (not $cell.nodes.nodeSelector) (deepEqual .nodes.nodeSelector $cell.nodes.nodeSelector)) }}
         {{- fail "a host can run one node: give each cell its own nodes.nodeSelector" }}
       {{- end }}
     {{- end }}
-    {{- if and $.Values.networkPolicy.enabled (not $.Values.networkPolicy.hostCIDRs) }}
+    {{- if and $cell.hostNetwork $.Values.networkPolicy.enabled (not $.Values.networkPolicy.hostCIDRs) }}
       {{- fail "nodes.perHost uses the hosts' addresses: set networkPolicy.hostCIDRs" }}
     {{- end }}
   {{- end }}
@@ -47,6 +52,15 @@
 {{- end }}
 {{- join "," $entries }}
 {{- end }}
+
+{{- define "pinfold.socketFolder" }}/run/pinfold/{{ .Release.Namespace }}/{{ .Release.Name }}{{ end }}
+
+{{- define "pinfold.socketVolume" -}}
+{name: pinfold-sockets, hostPath: {path: {{ include "pinfold.socketFolder" . }}, type: DirectoryOrCreate}}
+{{- end }}
+
+{{/* The default is in the ephemeral range, which the firewalls of existing releases allow. */}}
+{{- define "pinfold.streamPort" }}{{ dig "node.stream_port" 37401 (.Values.settings | default dict) | int }}{{ end }}
 
 {{- define "pinfold.any" }}{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}{{ end }}
 

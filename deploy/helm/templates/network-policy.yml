@@ -18,7 +18,12 @@ spec:
         {{- end }}
       ports:
         - {port: 7400, endPort: 7401}
-        - {port: 32768, endPort: 60999} # the ephemeral port, which streams use
+        {{- with include "pinfold.streamPort" $ | int }}
+        - {port: {{ . }}}
+        {{- end }}
+        {{- if dig "ephemeralPorts" true . }}
+        - {port: 32768, endPort: 60999}
+        {{- end }}
     {{- with .monitoring }}
     - {from: {{ toJson . }}, ports: [{port: metrics}]}
     {{- end }}

@@ -3,10 +3,14 @@
 {{- include "pinfold.sizeNodes" (list $ $cell) }}
 {{- $cellFlag := ternary "" (printf ", --cell=%s" .name) (empty .name) }}
 {{- /* NVIDIA's DCGM exporter uses port 9400 of GPU hosts. */}}
-{{- $metricsPort := ternary 9401 9400 $nodes.perHost }}
+{{- $metricsPort := ternary 9401 9400 .hostNetwork }}
 {{- $settings := dict "keys.file" "/etc/pinfold/node.key" "node.ephemeral" (not $nodes.persistent) "node.dram" $nodes.dram "node.ssd" $nodes.ssd }}
 {{- $_ := set $settings "node.advertise" (ternary "tcp://[$(POD_IP)]:7401" "tcp://$(POD_IP):7401" $.Values.ipv6) }}
 {{- with $nodes.tenant }}{{ $_ := set $settings "node.tenant" . }}{{ end }}
+{{- /* In the host's network, another program may have that port. */}}
+{{- if not .hostNetwork }}{{ $_ := set $settings "node.stream_port" (include "pinfold.streamPort" $) }}{{ end }}
+{{- $sockets := include "pinfold.socketFolder" $ }}
+{{- if $nodes.shareWith }}{{ $_ := set $settings "node.socket_folder" $sockets }}{{ end }}
 {{- if not $nodes.perHost }}
 ---
 apiVersion: v1
@@ -41,10 +45,10 @@ spec:
       {{- with $nodes.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
-      {{- if $nodes.perHost }}
+      {{- if .hostNetwork }}
       hostNetwork: true # engines receive the node's memory over an abstract Unix socket
       dnsPolicy: ClusterFirstWithHostNet
-      {{- else if not $nodes.topologySpreadConstraints }}
+      {{- else if not (or $nodes.perHost $nodes.topologySpreadConstraints) }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -52,6 +56,15 @@ spec:
           labelSelector: {matchLabels: {app: {{ $name }}}}
       {{- end }}
       terminationGracePeriodSeconds: 600 # the drain, and then node.stop_limit
+      {{- if $nodes.shareWith }}
+      initContainers:
+        - name: sockets # the kubelet creates the folder for root
+          image: {{ quote $.Values.image }}
+          command: [chown, "{{ int64 $.Values.user }}", {{ $sockets }}]
+          securityContext: {runAsUser: 0, runAsNonRoot: false, allowPrivilegeEscalation: false, capabilities: {drop: [ALL], add: [CHOWN]}}
+          resources: {{ toJson $nodes.resources }}
+          volumeMounts: [{name: pinfold-sockets, mountPath: {{ $sockets }}}]
+      {{- end }}
       containers:
         - name: node
           {{- include "pinfold.container" (list $ $nodes) | nindent 10 }}
@@ -91,7 +104,13 @@ spec:
             - {name: keys, mountPath: /etc/pinfold/node.key, subPathExpr: node-$(PINFOLD_NODE_NAME).key}
             {{- end }}
             - {name: data, mountPath: /var/lib/pinfold}
+            {{- if $nodes.shareWith }}
+            - {name: pinfold-sockets, mountPath: {{ $sockets }}}
+            {{- end }}
       volumes:
+        {{- if $nodes.shareWith }}
+        - {{ include "pinfold.socketVolume" $ }}
+        {{- end }}
         - name: keys
           secret:
             secretName: {{ quote $.Values.keysSecret }}
