@@ -2,13 +2,15 @@
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-full_cache      engines on a full cache, against Redis and Mooncake Store (half an hour). For one
+full_cache      engines on a full cache, against Redis, Mooncake Store and the last release. For one
                 measurement, see `python -m benchmarks.full_cache --help`
+loads           loads alone, against Redis
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 
 These run only if named:
 
+containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 cells           directory CPU of two cells against one
 hot_chain       the share of a hot chain's reads that each node serves
@@ -33,9 +35,10 @@ from types import FrameType
 from benchmarks import show
 from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_progress
 
-DEFAULT_SECTIONS = "full_cache", "ssd_rate", "growth"
+DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
+    "containers",
     "usable_hits",
     "cells",
     "hot_chain",

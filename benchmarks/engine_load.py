@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import multiprocessing
 import socket
+import ssl
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -39,6 +40,10 @@ KIB = 1 << 10
 MIB = 1 << 20
 REDIS_PY = "redis-py"
 REDIS_ZERO_COPY = "redis-zero-copy"
+REDIS_PY_TLS = "redis-py-tls"
+REDIS_ZERO_COPY_TLS = "redis-zero-copy-tls"
+REDIS = REDIS_PY, REDIS_ZERO_COPY
+REDIS_TLS = REDIS_PY_TLS, REDIS_ZERO_COPY_TLS
 MOONCAKE = "mooncake"
 HOST = "host"
 TCP = "tcp"
@@ -165,7 +170,9 @@ class RedisPyClient:
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
         # Reuse heap memory, or redis-py would page-fault on every value.
         configure_malloc_to_reuse_frames()
-        self.redis = peers.import_library("redis").Redis("127.0.0.1", port, socket_timeout=60)
+        self.redis = peers.import_library("redis").Redis(
+            "127.0.0.1", port, socket_timeout=60, ssl=system in REDIS_TLS, ssl_cert_reqs="none"
+        )
 
     def _run_pipeline(self, commands: list[tuple[Any, ...]]) -> Any:
         pipeline = self.redis.pipeline(transaction=False)
@@ -206,6 +213,11 @@ class ZeroCopyRedisClient:
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if system in REDIS_TLS:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE  # the handshake is not measured
+            self.socket = context.wrap_socket(self.socket)
         # `readinto` bypasses this small buffer for all but the edges of a value.
         self.responses = self.socket.makefile("rb", 512)
 
@@ -239,9 +251,13 @@ class ZeroCopyRedisClient:
         for name, buffer in zip(self.names[start:], buffers, strict=False):
             head = f"*3\r\n$3\r\nSET\r\n${len(name)}\r\n{name}\r\n${len(buffer)}\r\n"
             parts += [head.encode(), buffer, b"\r\n"]
-        # The socket is blocking, so one call sends everything.
-        sent = self.socket.sendmsg(parts)
-        assert sent == sum(map(len, parts))
+        if isinstance(self.socket, ssl.SSLSocket):  # it has no sendmsg
+            for part in parts:
+                self.socket.sendall(part)
+        else:
+            # The socket is blocking, so one call sends everything.
+            sent = self.socket.sendmsg(parts)
+            assert sent == sum(map(len, parts))
         return ["stored" if self.responses.readline() == b"+OK\r\n" else "lost" for _ in buffers]
 
     def end_request(self) -> None:
@@ -300,6 +316,8 @@ class MooncakeClient:
 CLIENTS: dict[str, Any] = {
     REDIS_PY: RedisPyClient,
     REDIS_ZERO_COPY: ZeroCopyRedisClient,
+    REDIS_PY_TLS: RedisPyClient,
+    REDIS_ZERO_COPY_TLS: ZeroCopyRedisClient,
     MOONCAKE: MooncakeClient,
     **dict.fromkeys(DATA_PATHS, PinfoldClient),
 }
@@ -406,7 +424,7 @@ def start_servers(system: str, capacity: int) -> Iterator[Servers]:
         lease = ("--default_kv_lease_ttl", "200")
         with peers.start_mooncake_servers(capacity, *lease) as (port, master, node):
             yield Servers(port, {"directory": master, "node": node})
-    elif system in (REDIS_PY, REDIS_ZERO_COPY):
+    elif system in REDIS + REDIS_TLS:
         # The LRU clock of Redis counts seconds. The whole cache is replaced faster than that, so
         # LRU would evict hot prefixes at random.
         limit = ("--maxmemory", str(capacity), "--maxmemory-policy", "allkeys-lfu")
@@ -417,7 +435,10 @@ def start_servers(system: str, capacity: int) -> Iterator[Servers]:
             peers.start_redis(Path(folder, "redis"), *limit, *counters) as redis,
         ):
             peers.check_redis_allocator(redis)
-            yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})
+            port = redis.info()["tcp_port"]
+            if system in REDIS_TLS:
+                port = peers.enable_redis_tls(redis, Path(folder))
+            yield Servers(port, {"node": redis.info()["process_id"]})
     elif system in (HOST_KEYS, TCP_KEYS):
         with run_site(f"--dram={capacity}B") as site:
             wait_for_dram(site.pids["node"], capacity)

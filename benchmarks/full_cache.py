@@ -1,8 +1,12 @@
-"""The headline benchmark: engines on a full cache, against Redis and Mooncake Store.
+"""The headline benchmark: engines on a full cache, against Redis, Mooncake and the last release.
 
 To profile, run one measurement alone. It prints the process IDs first, and CPU time by role last:
 
     python -m benchmarks.full_cache tcp 2MiB 80 --seconds 10
+
+To compare one system and size with Redis and the last release, at both hit shares:
+
+    python -m benchmarks.full_cache tcp-keys 2MiB --compare 3
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ from __future__ import annotations
 import argparse
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import product
 from pathlib import Path
@@ -25,8 +29,12 @@ from benchmarks.engine_load import (
     KIB,
     MIB,
     MOONCAKE,
+    REDIS,
     REDIS_PY,
+    REDIS_PY_TLS,
+    REDIS_TLS,
     REDIS_ZERO_COPY,
+    REDIS_ZERO_COPY_TLS,
     TCP,
     TCP_KEYS,
     Measurement,
@@ -42,6 +50,7 @@ from benchmarks.engine_load import (
     start_servers,
     write_stamps,
 )
+from benchmarks.last_release import VERSION, measure_released_mixes
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.settings.units import parse_size_bytes
@@ -54,20 +63,18 @@ SYSTEMS = {
     HOST_KEYS: "pinfold, same host, keys",
     REDIS_ZERO_COPY: "Redis, zero-copy client",
     TCP: "pinfold, remote",
+    REDIS_PY_TLS: "Redis, redis-py, TLS",
     TCP_KEYS: "pinfold, remote, keys",
+    REDIS_ZERO_COPY_TLS: "Redis, zero-copy client, TLS",
     MOONCAKE: "Mooncake Store",
 }
 PINFOLD = HOST, HOST_KEYS, TCP, TCP_KEYS
-REDIS = REDIS_PY, REDIS_ZERO_COPY
+RELEASED = f" of release {VERSION}"
+"""The suffix of a system's name in the last release."""
 ROLES = "engines", "node", "directory"
 MIX_S = 1.25
-RATIOS_MIN = {
-    (HOST, 20): (0.3, 1.1, 1.6),
-    (HOST, 80): (0.3, 1.4, 2.3),
-    (TCP, 20): (0.25, 0.7, 0.85),
-    (TCP, 80): (0.25, 0.85, 1.15),
-}
-"""A full run fails below these ratios to the best Redis, which are in the order of `SIZES`."""
+RELEASE_RATIO_MIN = 0.85
+"""A full run fails if a cell is below this ratio to the last release."""
 KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.5}
 """It also fails if a site with access keys keeps less than this share of the throughput."""
 LOAD_CHUNKS = 16
@@ -136,6 +143,11 @@ def measure_tcp_loads(rounds: int, size: int = 32 * MIB) -> Table:
     )
 
 
+def choose_redis(system: str) -> Sequence[str]:
+    """Return the Redis baselines that encrypt if and only if `system` does."""
+    return REDIS_TLS if system == TCP_KEYS else REDIS
+
+
 def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, percent: int) -> str:
     """Return the median throughput of `system` relative to each round's fastest baseline."""
     columns = [runs.get((name, size, percent), []) for name in (system, *baselines)]
@@ -150,9 +162,8 @@ def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, p
 
 def list_failures(runs: Runs) -> list[str]:
     floors: list[tuple[str, Sequence[str], int, int, float]] = [
-        (system, REDIS, size, percent, lowest)
-        for (system, percent), ratios in RATIOS_MIN.items()
-        for size, lowest in zip(SIZES, ratios, strict=True)
+        (system, [system + RELEASED], size, percent, RELEASE_RATIO_MIN)
+        for system, size, percent in product(PINFOLD, SIZES, HIT_PERCENTS)
     ]
     floors += [
         (system, [without_keys], size, percent, lowest)
@@ -169,15 +180,18 @@ def list_failures(runs: Runs) -> list[str]:
 
 
 def build_ratio_table(
-    title: str, runs: Runs, baselines: Sequence[str], systems: Sequence[str]
+    title: str, runs: Runs, choose_baselines: Callable[[str], Sequence[str]]
 ) -> Table:
     rows = [
         (
             f"{percent}% hits, {SYSTEMS[system].removeprefix('pinfold, ')}",
-            *[format_ratio(runs, system, baselines, size, percent) for size in SIZES],
+            *[
+                format_ratio(runs, system, choose_baselines(system), size, percent)
+                for size in SIZES
+            ],
         )
         for percent in reversed(HIT_PERCENTS)
-        for system in systems
+        for system in PINFOLD
     ]
     return Table(title, ("Chunk size", *SIZES.values()), rows)
 
@@ -199,11 +213,56 @@ def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
             *[format_rate(runs.get((system, size, percent), [])) for size in SIZES],
         )
         for percent in reversed(HIT_PERCENTS)
-        for system in (*PINFOLD, *REDIS, MOONCAKE)
+        for system in (*PINFOLD, *REDIS, *REDIS_TLS, MOONCAKE)
     ]
     floor = [f"{median(floors[size]):.2f}" for size in SIZES]
     rows.append(("Floor: one copy and one hash on one core", *floor))
     return Table("GB/s (achieved hit share)", ("Chunk size", *SIZES.values()), rows)
+
+
+def _measure_mixes(system: str, workload: Workload, seconds: float) -> list[Measurement]:
+    if system.endswith(RELEASED):
+        return measure_released_mixes(
+            system.removesuffix(RELEASED), workload, HIT_PERCENTS, seconds
+        )
+    with start_engines(system, workload) as engines:
+        return [engines.measure_mix(percent, seconds) for percent in HIT_PERCENTS]
+
+
+def measure_round(
+    runs: Runs, systems: Sequence[str], size: int, number: int, seconds: float
+) -> set[str]:
+    """Add one round to `runs`, and return the messages about missing baselines."""
+    order = []
+    for system in systems:
+        order += [system, system + RELEASED] if system in PINFOLD else [system]
+    missing = set()
+    # The order alternates, so that a drift in the host's speed favors no system.
+    for system in reversed(order) if number % 2 else order:
+        log_progress(f"  {SIZES[size]}: {system}")
+        try:
+            results = _measure_mixes(system, Workload(size), seconds)
+        except peers.NotInstalledError as error:
+            missing.add(str(error))
+            continue
+        for percent, result in zip(HIT_PERCENTS, results, strict=True):
+            runs.setdefault((system, size, percent), []).append(result)
+    return missing
+
+
+def compare_one_system(system: str, size: int, rounds: int, seconds: float) -> list[str]:
+    """Print a system's rates and ratios, and return its failures and missing baselines."""
+    runs: Runs = {}
+    missing = set[str]()
+    redis = choose_redis(system)
+    for number in range(rounds):
+        missing |= measure_round(runs, [*redis, system], size, number, seconds)
+    for (name, _, percent), results in runs.items():
+        print(f"{percent}% hits, {name}: {format_rate(results)} GB/s")
+    for percent, baselines in product(HIT_PERCENTS, (redis, [system + RELEASED])):
+        ratio = format_ratio(runs, system, baselines, size, percent)
+        print(f"{percent}% hits, relative to {' or '.join(baselines)}: {ratio}")
+    return [*list_failures(runs), *missing]
 
 
 def run(size: RunSize) -> SectionResult:
@@ -211,28 +270,25 @@ def run(size: RunSize) -> SectionResult:
     runs: Runs = {}
     floors: dict[int, list[float]] = {chunk_size: [] for chunk_size in SIZES}
     missing = set[str]()
-    for chunk_size, label in SIZES.items():
-        for number in range(rounds):
-            floors[chunk_size].append(measure_floor(chunk_size))
-            # The order alternates, so that a drift in the host's speed favors no system.
-            for system in reversed(SYSTEMS) if number % 2 else SYSTEMS:
-                if system == MOONCAKE and chunk_size < MIB:
-                    continue
-                log_progress(f"  {label}: {SYSTEMS[system]}")
-                try:
-                    with start_engines(system, Workload(chunk_size)) as engines:
-                        for percent in HIT_PERCENTS:
-                            result = engines.measure_mix(percent, MIX_S if rounds > 1 else 0.3)
-                            runs.setdefault((system, chunk_size, percent), []).append(result)
-                except peers.NotInstalledError as error:
-                    missing.add(str(error))
+    seconds = MIX_S if size is FULL else 0.3
+    for chunk_size, number in product(SIZES, range(rounds)):
+        floors[chunk_size].append(measure_floor(chunk_size))
+        systems = [each for each in SYSTEMS if each != MOONCAKE or chunk_size >= MIB]
+        missing |= measure_round(runs, systems, chunk_size, number, seconds)
     return SectionResult(
         "Two engines, one node, a full cache of 1 GiB; "
         f"{'medians of five interleaved runs' if rounds > 1 else 'one run'}.",
         tables=[
-            build_ratio_table("Throughput relative to the best Redis", runs, REDIS, PINFOLD),
             build_ratio_table(
-                "Throughput relative to Mooncake Store over TCP", runs, [MOONCAKE], PINFOLD
+                "Throughput relative to the best Redis, over TLS where pinfold encrypts",
+                runs,
+                choose_redis,
+            ),
+            build_ratio_table(
+                "Throughput relative to Mooncake Store over TCP", runs, lambda _: [MOONCAKE]
+            ),
+            build_ratio_table(
+                f"Throughput relative to release {VERSION}", runs, lambda each: [each + RELEASED]
             ),
             build_rate_table(runs, floors),
             measure_tcp_loads(rounds),
@@ -250,9 +306,17 @@ def main() -> None:
     )
     parser.add_argument("system", choices=SYSTEMS, help="host* and tcp* are pinfold")
     parser.add_argument("size", type=parse_size_bytes, help="chunk size, such as 2MiB")
-    parser.add_argument("hits", type=int, choices=range(0, 101, 20), help="percent of chunks")
+    parser.add_argument(
+        "hits", type=int, nargs="?", default=80, choices=range(0, 101, 20), help="percent of chunks"
+    )
     parser.add_argument("--seconds", type=float, default=MIX_S)
+    parser.add_argument("--compare", type=int, default=0, metavar="ROUNDS")
     args = parser.parse_args()
+    if args.compare > 0:
+        if args.system not in PINFOLD or args.size not in SIZES:
+            parser.error(f"--compare needs pinfold, and one of {', '.join(SIZES.values())}")
+        problems = compare_one_system(args.system, args.size, args.compare, args.seconds)
+        raise SystemExit("\n".join(problems) or 0)
     with start_engines(args.system, Workload(args.size)) as engines:
         log_progress("PIDs: " + ", ".join(f"{role} {pid}" for role, pid in engines.pids))
         result = engines.measure_mix(args.hits, args.seconds)

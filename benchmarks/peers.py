@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from pinfold.processes.probe import find_free_port
+from tests.support.certificates import issue_certificate
 
 ROOT = Path(__file__).resolve().parent.parent
 START_S = 20.0
@@ -110,6 +111,26 @@ def start_redis(folder: Path, *flags: str) -> Iterator[Any]:
     ):
         _wait_until_up(client.ping, redis.ConnectionError)
         yield client
+
+
+def enable_redis_tls(client: Any, folder: Path) -> int:
+    """Open a TLS 1.3 port with the cipher of pinfold's streams, and return it."""
+    if shutil.which("openssl") is None:
+        raise NotInstalledError("openssl is missing: on Debian, apt install openssl")
+    if not client.config_get("tls-port"):
+        raise NotInstalledError("this Redis was built without TLS")
+    issue_certificate(folder / "ca", folder)
+    port = find_free_port()
+    for name, value in {
+        "auth-clients": "no",
+        "cert-file": folder / "tls.crt",
+        "key-file": folder / "tls.key",
+        "protocols": "TLSv1.3",
+        "ciphersuites": "TLS_AES_256_GCM_SHA384",
+        "port": port,
+    }.items():
+        client.config_set(f"tls-{name}", str(value))
+    return port
 
 
 def check_redis_allocator(client: Any) -> None:

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import engine_load, full_cache, growth, peers, show, ssd_rate
+from benchmarks import engine_load, full_cache, growth, loads, peers, show, ssd_rate
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
@@ -91,6 +91,22 @@ def test_full_cache_compares_with_the_faster_redis_client_of_each_round() -> Non
     }
     assert full_cache.format_ratio(runs, engine_load.HOST, full_cache.REDIS, 1, 20) == "1.50"
     assert full_cache.format_ratio(runs, engine_load.HOST, [engine_load.MOONCAKE], 1, 20) == "-"
+
+
+@pytest.mark.parametrize(("rate", "failures"), [(84, 1), (86, 0)])
+def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
+    rates = {"tcp": rate, "tcp" + full_cache.RELEASED: 100} | dict.fromkeys(full_cache.REDIS, 900)
+    runs = {
+        (system, 2 << 20, 80): [engine_load.Measurement(1, each, Counter(), Counter())]
+        for system, each in rates.items()
+    }
+    assert len(full_cache.list_failures(runs)) == failures
+
+
+@pytest.mark.processes
+def test_loads_benchmark_measures_each_round() -> None:
+    rates = loads.measure_rates([engine_load.TCP], 128 << 10, 2, 8 << 20)
+    assert [rate > 0 for rate in rates[engine_load.TCP]] == [True, True]
 
 
 @pytest.mark.processes

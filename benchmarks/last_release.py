@@ -1,0 +1,53 @@
+"""The engines and servers of the last release, as a baseline for `full_cache`."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from functools import cache
+from tempfile import TemporaryDirectory
+
+from benchmarks.engine_load import Measurement, Workload
+from benchmarks.peers import ROOT, NotInstalledError
+from tests.compatibility.releases import COMMITS
+
+VERSION = next(iter(COMMITS))
+_PROGRAM = """
+import json, os, sys
+import pinfold
+from benchmarks.engine_load import Workload, start_engines
+
+assert pinfold.__file__.startswith(os.getcwd()), pinfold.__file__
+system, workload, percents, seconds = json.loads(sys.argv[1])
+with start_engines(system, Workload(*workload)) as engines:
+    results = [engines.measure_mix(percent, seconds) for percent in percents]
+print(json.dumps([[each.throughput, each.counts] for each in results]))
+"""
+
+
+@cache
+def _extract_release() -> TemporaryDirectory[str]:
+    command = ["git", "archive", COMMITS[VERSION]]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        raise NotInstalledError(f"release {VERSION} is missing: use a full clone")
+    tree = TemporaryDirectory()
+    subprocess.run(["tar", "-xC", tree.name], input=archive.stdout, check=True)
+    return tree
+
+
+def measure_released_mixes(
+    system: str, workload: Workload, percents: Sequence[int], seconds: float
+) -> list[Measurement]:
+    tree = os.path.realpath(_extract_release().name)
+    request = [system, [workload.size, workload.capacity, workload.run], percents, seconds]
+    command = [sys.executable, "-c", _PROGRAM, json.dumps(request)]
+    output = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": tree})
+    return [
+        Measurement(workload.size, throughput, Counter(counts), Counter())
+        for throughput, counts in json.loads(output)
+    ]
