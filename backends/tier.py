@@ -12,7 +12,8 @@ readable until `release`. Every tier guarantees:
 4. `release` is idempotent and affects no other instance (USE-1).
 5. Returned buffers belong to the caller, and buffers passed in are not retained.
 
-Calls for different copies may be concurrent. `tiers/executor.py` serializes calls for one copy.
+Calls for different copies may be concurrent. `tiers/executor.py` serializes calls for one copy,
+except that loads of a run from a `FileTier` may overlap. `load` should read only its own blocks.
 Tiers never wait for capacity and never retry: the node state machine makes those decisions.
 """
 
@@ -81,7 +82,7 @@ class Found:
 
     def event(self, tier: Tier, *, compared: bool = True) -> InstanceFound:
         """Return the event that reports this instance to the node state machine at startup."""
-        is_read_in_parts = len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20
+        is_read_in_parts = bool(self.spec.members) or (len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20)
         return InstanceFound(
             self.copy,
             self.spec,

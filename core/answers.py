@@ -413,7 +413,8 @@ class Located:
 class Awaited:
     """The result of an `Await`.
 
-    `outcome` is the awaited condition, `"gone"`, `"failed"` (only for a load) or `"timeout"`.
+    `outcome` is the awaited condition, `"gone"` or `"timeout"`. A load can also end with `"failed"`
+    or `"relayed"`.
     """
 
     group: GroupId
@@ -424,6 +425,8 @@ class Awaited:
     waiting_for: str = added_field("")
     """If waiting for a purge timed out, a description of what still blocks the purge."""
     run: GroupId = added_field(NO_RUN)
+    relay: Peer = added_field(Peer(""))
+    """For `"relayed"`, the address of the node that serves reads of the shared store's copy."""
 
 
 @define

@@ -47,6 +47,8 @@ class BlocksLoaded:
     copy: CopyId
     checksums: tuple[int, ...]
     data: Payload = ()
+    sealed_checksums: tuple[int, ...] = ()
+    """For a run in a shared store, the checksums of all its blocks, from its metadata."""
 
 
 @define

@@ -264,6 +264,20 @@ class Prefetch:
     copies: tuple[CopyId, ...]
 
 
+@define
+class Relay:
+    """Serve `Read` requests for `copy`, a run in the shared store `store`, without a replica.
+
+    This changes no data, so it is neither fenced nor resent.
+    """
+
+    shard: int
+    copy: CopyId
+    store: NodeName
+    spec: Spec
+    manifest: bytes
+
+
 DirectoryNotice = (
     Registered
     | NameTaken
@@ -273,4 +287,5 @@ DirectoryNotice = (
     | FencedOff
     | PeerGone
     | Prefetch
+    | Relay
 )

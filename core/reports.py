@@ -195,6 +195,8 @@ class Inventory:
     """As in `Heartbeat`, which may arrive later."""
     run_slots: int = added_field(0)
     """The size of the largest new run that the node takes, or 0 if it cannot store runs."""
+    can_relay: bool = added_field(False)
+    """Whether the node has a shared store and understands `Relay`."""
 
 
 @define

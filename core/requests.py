@@ -87,6 +87,8 @@ class Read:
 
     The reader must then verify them, and repeat the request without this flag after a mismatch.
     """
+    span: int = added_field(0)
+    """In the first request of a read inside a run, the blocks of all its requests. Otherwise 0."""
 
 
 @define

@@ -59,6 +59,11 @@ def count_chunk_starts(spec: Spec, blocks: Sequence[int]) -> int:
     return sum([block % blocks_per_chunk == 0 for block in blocks])
 
 
+def is_large_part(spec: Spec, blocks: int) -> bool:
+    """Return whether loading a whole group costs at most twice as much as `blocks` of it."""
+    return 2 * blocks >= len(spec.sizes)
+
+
 def get_chunk_manifest(run: Spec, position: int) -> bytes:
     return run.manifests[position * MANIFEST_BYTES : (position + 1) * MANIFEST_BYTES]
 

@@ -160,7 +160,7 @@ groups:
 
       - alert: PinfoldSlowReads
         expr: >
-          histogram_quantile(0.99, sum by (cell, le, process) (rate(pinfold_read_seconds_bucket[5m]))) > 0.5
+          histogram_quantile(0.99, sum by (cell, le, process) (rate(pinfold_read_seconds_bucket{tier!="REMOTE_SSD"}[5m]))) > 0.5
           unless on (cell, process) pinfold:failing_disk
         for: 10m
         labels: {severity: warn}

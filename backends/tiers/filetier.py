@@ -133,6 +133,10 @@ class FileTier:
         """Return the header of a published copy. Raises TierLost, TierCorrupt or TierRefused."""
         return self._read_header(copy)
 
+    def _get_run_header(self, copy: CopyId) -> BlockFileHeader:
+        """Like `_get_header`, for a run, which is read in many parts."""
+        return self._get_header(copy)
+
     def _compute_layout(self, copy: CopyId, spec: Spec) -> FileLayout:
         return compute_file_layout(copy, spec)
 
@@ -215,6 +219,11 @@ class FileTier:
                 f"{format_blocks(mismatched)} of {instance.copy} changed since it was published"
             )
         return actual, data
+
+    def read_sealed_checksums(self, copy: CopyId, spec: Spec) -> tuple[int, ...]:
+        """Return the checksums of all blocks of a published copy, from its header."""
+        self._check_open()
+        return self._get_matching_header(copy, spec).checksums
 
     def release(self, instance: Instance) -> None:
         # The deletion is not synced. A copy that reappears after a power loss is intact, and the
@@ -366,17 +375,15 @@ class FileTier:
         header_length = parse_header_length(name, start[:PREAMBLE_BYTES])
         if length < header_length:
             raise TierCorrupt(f"{name} has {length} bytes: its header is truncated")
-        header = decode_header(
-            name,
-            start if len(start) == header_length else self._files.read(name, 0, header_length),
-            length,
-        )
+        if len(start) < header_length:
+            start += self._files.read(name, len(start), header_length - len(start))
+        header = decode_header(name, start, length)
         if header.copy != copy:
             raise TierCorrupt(f"{name} contains a different copy, {header.copy}")
         return header
 
     def _get_matching_header(self, copy: CopyId, spec: Spec) -> BlockFileHeader:
-        header = self._get_header(copy)
+        header = self._get_run_header(copy) if spec.members else self._get_header(copy)
         if not describes_same_bytes(header.spec, spec):
             raise TierRefused(f"{copy} is stored with a different spec")
         return header

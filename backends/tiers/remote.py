@@ -19,7 +19,7 @@ from pinfold.core.ids import CopyId
 class RemoteDirectoryStore(SharedStore):
     """A shared store in the folder `directory`, which any number of processes use concurrently.
 
-    Nothing is cached, because other processes publish and delete objects.
+    Only the headers of runs are cached, because other processes publish and delete objects.
 
     Only one node writes a given copy ID; a second writer would be refused. A node that crashes
     while writing leaves an unpublished object. It is unreadable, but `copies` lists it and the

@@ -8,10 +8,11 @@ from contextlib import suppress
 from copy import copy as shallow_copy
 from importlib import import_module
 from itertools import islice
+from threading import Lock
 from time import monotonic, time
 from typing import Final
 
-from attrs import evolve
+from attrs import define, evolve, field
 
 from pinfold.backends.tier import (
     ByteTier,
@@ -23,7 +24,7 @@ from pinfold.backends.tier import (
     TierRefused,
 )
 from pinfold.backends.tiers import fence
-from pinfold.backends.tiers.blockfile import FileLayout, compute_file_layout
+from pinfold.backends.tiers.blockfile import BlockFileHeader, FileLayout, compute_file_layout
 from pinfold.backends.tiers.files import MARK_NAME, Files
 from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_name
 from pinfold.core.commands import Spec
@@ -40,6 +41,15 @@ RENEWAL_S: Final = 3_600.0
 """The interval at which the mark and the fence are renewed. Expiry rules count in days."""
 WITNESSES_MAX: Final = 8
 """How many objects are asked for their owner when the mark is missing."""
+RUN_HEADERS_MAX: Final = 256
+
+
+@define
+class _CachedHeader:
+    """Concurrent loads of one run wait for `lock`, so that they read its header once."""
+
+    lock: Lock = field(factory=Lock)
+    header: BlockFileHeader | None = None
 
 
 class Misconfigured(TierIo):
@@ -71,6 +81,7 @@ class SharedStore(FileTier):
         self._listing_starts_ms = (int(time() * 1_000),) * 2
         self._scrub_queue: dict[CopyId, None] = {}
         self._renew_at = 0.0
+        self._run_headers: dict[CopyId, _CachedHeader] = {}
 
     def check(self, timeout_s: float = 0, *, write: bool = False) -> str:
         """Test access to the store, and return the content of its mark.
@@ -194,6 +205,17 @@ class SharedStore(FileTier):
 
     def _is_internal_name(self, name: str) -> bool:
         return name.startswith(fence.FENCE_PREFIX)
+
+    def _get_run_header(self, copy: CopyId) -> BlockFileHeader:
+        # Objects are immutable, and reading the blocks shows whether one was deleted.
+        with self._lock:
+            cached = self._run_headers.pop(copy, None) or _CachedHeader()
+            self._run_headers[copy] = cached
+            if len(self._run_headers) > RUN_HEADERS_MAX:
+                del self._run_headers[next(iter(self._run_headers))]
+        with cached.lock:
+            cached.header = cached.header or self._read_header(copy)
+            return cached.header
 
     def _compute_layout(self, copy: CopyId, spec: Spec) -> FileLayout:
         return compute_file_layout(copy, spec, compressed=self._compress)

@@ -82,11 +82,12 @@ class SsdTier(FileTier):
             )
         super().release(instance)
 
-    def read_unverified(self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview]) -> None:
-        """Fill `buffers` with all blocks of a published copy. The caller must verify them."""
+    def read_unverified(self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview], first_block: int = 0) -> None:
+        """Fill `buffers` with adjacent blocks of a published copy. The caller must verify them."""
         self._check_open()
         layout = self._get_matching_header(copy, spec).layout
-        self._files.read_into(published_file_name(copy), layout.data_offset, buffers)
+        offset = layout.data_offset + sum(spec.sizes[:first_block])
+        self._files.read_into(published_file_name(copy), offset, buffers)
 
     def publish_verified(self, copy: CopyId, checksums: Sequence[int], manifest: bytes) -> None:
         """Publish a completely written copy without reading it back.

@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from time import monotonic, sleep
 from typing import Any, Final
 
 from pinfold.backends.tier import (
@@ -19,7 +20,9 @@ from pinfold.backends.tier import (
     TierRefused,
     split_into_adjacent_blocks,
 )
+from pinfold.backends.tiers.arrivals import ArrivingRun
 from pinfold.backends.tiers.fence import FencedStore
+from pinfold.backends.tiers.filetier import FileTier
 from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.backends.tiers.volatile import VolatileTier
@@ -48,6 +51,9 @@ from pinfold.core.reports import Condition, InventoryEntry
 
 CLONE_BYTES_MAX: Final = 8 << 20
 """The maximum bytes that a clone buffers at a time, unless a single block is larger."""
+YIELD_S: Final = 0.002
+YIELD_S_MAX: Final = 1.0
+"""How long a run's load from a shared store may pause in all, while clients read that store."""
 _RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
@@ -59,10 +65,43 @@ class TierSet:
         self.stores = dict(stores)
         self._promoted: dict[CopyId, Instance] = {}
         """The memory instances that were filled from the SSD tier, until they are released."""
+        self._arriving: dict[CopyId, ArrivingRun] = {}
+        """The shared clones, by the copy IDs of their sources and of their targets."""
+        self.has_readers: Callable[[NodeName], bool] = lambda _store: False
+
+    def try_share_clone(self, clone: CloneInstance) -> bool:
+        """Let loads share a submitted clone's work, if it brings a run from a file into DRAM."""
+        source = self._find_tier(clone.source)
+        target: Any = self._find_tier(clone.target)
+        is_from_file = clone.source.tier >= Tier.SSD
+        if source is None or not (
+            clone.spec.members and is_from_file and hasattr(target, "expose")
+        ):
+            return False
+        run = ArrivingRun(clone, source, target)
+        self._arriving[clone.source.copy] = self._arriving[clone.target.copy] = run
+        return True
+
+    def is_concurrent_load(self, load: LoadBlocks) -> bool:
+        """Return whether a load may overlap the other transfers of its copy."""
+        instance = load.instance
+        is_shared = bool(instance.place) or instance.copy in self._arriving
+        return is_shared and isinstance(self._find_tier(instance), FileTier)
+
+    def _end_sharing(self, target: Instance) -> None:
+        run = self._arriving.get(target.copy)
+        if run is not None and run.clone.target == target:
+            run.close()
+            del self._arriving[target.copy]
+            if self._arriving.get(run.clone.source.copy) is run:
+                self._arriving.pop(run.clone.source.copy, None)
+
+    def _find_tier(self, instance: Instance) -> ByteTier | None:
+        return self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
 
     def tier_of(self, instance: Instance) -> ByteTier:
         """Return the tier or shared store of `instance`, or raise TierRefused if it is absent."""
-        tier = self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
+        tier = self._find_tier(instance)
         if tier is None:
             raise TierRefused(f"this node has no {instance.place or instance.tier.name}")
         return tier
@@ -75,8 +114,7 @@ class TierSet:
             if isinstance(transfer, CloneInstance)
             else [transfer.instance]
         )
-        tiers = [self.stores.get(i.place) if i.place else self.tiers.get(i.tier) for i in instances]
-        return [tier for tier in tiers if tier is not None]
+        return [tier for tier in map(self._find_tier, instances) if tier is not None]
 
     def run(self, transfer: Transfer) -> Completion:
         """Run `transfer` and return its completion.
@@ -116,13 +154,10 @@ class TierSet:
             )
             return BlocksStored(transfer.job, transfer.instance.copy)
         if isinstance(transfer, LoadBlocks):
-            # Transfers of one copy run in order, so a load that was submitted during a promotion
-            # finds the bytes in memory. If they are corrupt there, the file decides.
-            promoted = self._promoted.get(transfer.instance.copy)
-            if promoted is not None and transfer.instance.tier is Tier.SSD:
-                with suppress(TierError):
-                    return self._load_blocks(transfer, promoted)
-            return self._load_blocks(transfer, transfer.instance)
+            loaded = self._load_from_memory_or_source(transfer)
+            if transfer.instance.place and transfer.spec.members:
+                loaded.sealed_checksums = self._read_sealed_checksums(transfer)
+            return loaded
         if isinstance(transfer, VerifyInstance):
             tier = self.tier_of(transfer.instance)
             seal = getattr(tier, "seal_unverified", None) if transfer.unverified else None
@@ -133,11 +168,15 @@ class TierSet:
                 raise TierCorrupt(f"{transfer.instance.copy} does not match its manifest")
             return InstanceVerified(transfer.job, transfer.instance.copy, manifest)
         if isinstance(transfer, CloneInstance):
+            if cloned := self._complete_shared_clone(transfer):
+                return cloned
             cloned = self._clone_instance(transfer)
-            if is_promotion_from_ssd(transfer):
+            # The loads of a shared clone are not ordered with its target's release.
+            if is_promotion_from_ssd(transfer) and transfer.target.copy not in self._arriving:
                 self._promoted[transfer.source.copy] = transfer.target
             return cloned
         if isinstance(transfer, ReleaseInstance):
+            self._end_sharing(transfer.instance)
             if self._promoted.get(transfer.instance.copy) == transfer.instance:
                 del self._promoted[transfer.instance.copy]
             tier = self.tier_of(transfer.instance)
@@ -163,6 +202,52 @@ class TierSet:
             objects = store.copies(transfer.sought)
         found = _read_inventory_entries(store, transfer.sought)
         return StoreListed(transfer.job, transfer.store, objects, found, page, more)
+
+    def _load_from_memory_or_source(self, load: LoadBlocks) -> BlocksLoaded:
+        """Use the bytes that a clone brings into memory. If that fails, the file decides."""
+        instance = load.instance
+        run = self._arriving.get(instance.copy)
+        promoted = self._promoted.get(instance.copy)
+        with suppress(TierError):
+            if run is not None and run.clone.source == instance:
+                return BlocksLoaded(load.job, instance.copy, *run.load(load.blocks))
+            # A load that was submitted during any other promotion runs after it.
+            if promoted is not None and instance.tier is Tier.SSD:
+                return self._load_blocks(load, promoted)
+        return self._load_blocks(load, instance)
+
+    def _read_sealed_checksums(self, load: LoadBlocks) -> tuple[int, ...]:
+        store = self.tier_of(load.instance)
+        if isinstance(store, FileTier):
+            return store.read_sealed_checksums(load.instance.copy, load.spec)
+        return store.find(load.instance.copy, verify_bytes=False).checksums
+
+    def _complete_shared_clone(self, clone: CloneInstance) -> InstanceCloned | None:
+        """Return None if the clone is not shared, or if a plain one must locate damage."""
+        run = self._arriving.get(clone.target.copy)
+        if run is None or run.clone is not clone:
+            return None
+        store = clone.source.place
+        paused_s = 0.0
+
+        def yield_to_readers() -> None:
+            nonlocal paused_s
+            while paused_s < YIELD_S_MAX and self.has_readers(store):
+                began_s = monotonic()
+                sleep(YIELD_S)
+                paused_s += monotonic() - began_s
+
+        try:
+            checksums = run.complete(yield_to_readers)
+        except (TierError, OSError, MemoryError) as error:
+            run.close()
+            self._release_failed_target(self.tier_of(clone.target), clone.target, error)
+            if isinstance(error, TierCorrupt | TierLost):
+                return None
+            raise
+        return InstanceCloned(
+            clone.job, clone.target.copy, clone.manifest, checksums if store else ()
+        )
 
     def _load_blocks(self, transfer: LoadBlocks, instance: Instance) -> BlocksLoaded:
         tier = self.tier_of(instance)

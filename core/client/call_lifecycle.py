@@ -176,6 +176,7 @@ def long_poll_for_copy_condition(
     after_ms: int = 0,
     node: NodeName = NO_NODE,
     slices: int = 1,
+    relay_blocks: int = 0,
 ) -> None:
     """Long-poll the directory until the condition `want` holds for a copy.
 
@@ -184,7 +185,14 @@ def long_poll_for_copy_condition(
     """
     slice_ms = max(1, min(slices * ctx.config.await_slice_ms, record.deadline - ctx.now))
     message = commands.Await(
-        ctx.config.client, promise or ctx.new_token(), want, group, copy, node, slice_ms
+        ctx.config.client,
+        promise or ctx.new_token(),
+        want,
+        group,
+        copy,
+        node,
+        slice_ms,
+        relay_blocks,
     )
     ctx.update_call(record, promise=message.token)
     rpc.send_request(

@@ -15,9 +15,9 @@ unreachable. A read with `keep_pin`, or with a policy other than SOURCE, pins fi
 
 Waiting uses no attempt, and is bounded by the deadline.
 
-A route to a shared store has no address, so a replica is first loaded onto a node
-(`load_from_shared_store`). A corrupt copy is dropped. If it was the last copy, the call reports the
-corruption instead of a missing group.
+A route to a shared store has no address. The directory then names a node that relays the blocks of
+a run, or first loads a replica onto a node (`_await_load`). A corrupt copy is dropped. If it was
+the last copy, the call reports the corruption instead of a missing group.
 
 A client reads from shared memory if it can, then from its `near` node, then from memory on its
 host, and otherwise from a random copy. If that copy fails, it tries the others before it asks the
@@ -49,7 +49,17 @@ from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord, Degradation, ReadPart
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, MovePolicy, NodeName, Tier, manifest_hash
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import (
+    NO_COPY,
+    CopyId,
+    GroupId,
+    MovePolicy,
+    NodeName,
+    Peer,
+    Tier,
+    manifest_hash,
+)
 
 WAITING_POLICIES: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
@@ -233,6 +243,8 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
         if route.first_block:
             chunk = tuple([route.first_block + block for block in chunk])
         message = requests.Read(config.client, ctx.new_token(), route.copy, chunk)
+        if route.run and record.cursor == len(chunk):
+            message.span = len(blocks)
         if not rpc.send_request(
             ctx,
             record.call,
@@ -286,6 +298,15 @@ def join_parts(parts: tuple[ReadPart, ...]) -> ReadPart:
     return joined
 
 
+def is_relayed(route: answers.Route | None) -> bool:
+    return route is not None and route.loadable and bool(route.address)
+
+
+def remove_relay(route: answers.Route) -> answers.Route:
+    """Return a route as the directory gave it. Its relay serves one read, and is never cached."""
+    return evolve(route, address=Peer("")) if route.loadable else route
+
+
 def make_manifest_refusal(route: answers.Route) -> Refusal:
     return Refusal("ManifestMismatch", f"{route.copy} at {route.node}")
 
@@ -311,7 +332,14 @@ def _complete_read(
     if hold is not None:
         record = ctx.update_call(record, hold=None)
     got = GotGroup(
-        route.group, route, blocks, whole.checksum, whole.checksums, whole.tier, hold, whole.data
+        route.group,
+        remove_relay(route),
+        blocks,
+        whole.checksum,
+        whole.checksums,
+        whole.tier,
+        hold,
+        whole.data,
     )
     finish_call(ctx, record, Done(got, ctx.state.term, ctx.state.revision))
 
@@ -389,6 +417,8 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         # attempt count, because the call must not fail if other loads keep evicting the new
         # replica.
         start_read_attempt(ctx, record if record.rotten else ctx.update_call(record, attempt=0))
+    elif isinstance(answer, answers.Awaited) and answer.relay and record.step == "load":
+        _read_through_relay(ctx, record, answer.relay)
     elif isinstance(answer, answers.Awaited) and record.step == "load":
         _on_load_outcome(ctx, record, answer.outcome)
     elif isinstance(answer, answers.Awaited):
@@ -407,26 +437,52 @@ def on_route_received(ctx: StepContext, record: CallRecord, route: answers.Route
     if route.address:
         start_read(ctx, ctx.update_call(record, waits=0), route)
     elif route.loadable and record.attempt + 2 < ctx.config.route_attempts:
-        _await_load(ctx, release_call_resources(ctx, record))
+        _await_load(ctx, ctx.update_call(release_call_resources(ctx, record), route=route))
+    elif is_run_read(record):
+        _on_load_outcome(ctx, ctx.update_call(record, route=route), "failed")
     else:
         load_from_shared_store(ctx, release_call_resources(ctx, record), route)
 
 
 def _await_load(ctx: StepContext, record: CallRecord) -> None:
-    """Wait in the directory's queue of loads from shared stores."""
+    """Ask for a relay, or else wait in the directory's queue of loads from shared stores."""
     op = record.op
     assert isinstance(op, GetGroup)
     record = ctx.update_call(record, step="load")
     slices = 1 + len(ctx.state.calls) // 32  # all chunks of a long prompt poll, so each does rarely
+    route = record.route
+    copy = NO_COPY
+    relay_blocks = 0
+    # A pin that the caller keeps must be on a copy that it can read again.
+    if route is not None and (route.run or op.blocks) and not op.keep_pin:
+        copy = route.copy
+        relay_blocks = len(requested_blocks(record))
     long_poll_for_copy_condition(
-        ctx, record, "loaded", op.group, NO_COPY, node=_get_preferred_node(ctx, op), slices=slices
+        ctx,
+        record,
+        "loaded",
+        op.group,
+        copy,
+        node=_get_preferred_node(ctx, op),
+        slices=slices,
+        relay_blocks=relay_blocks,
     )
+
+
+def _read_through_relay(ctx: StepContext, record: CallRecord, relay: Peer) -> None:
+    assert record.route is not None
+    if relay in ctx.state.unreachable:
+        _on_load_outcome(ctx, record, "failed")
+    else:
+        start_read(ctx, record, evolve(record.route, address=relay))
 
 
 def _on_load_outcome(ctx: StepContext, record: CallRecord, outcome: str) -> None:
     """Read a loaded group. A failed load uses an attempt, and the last asks for a replica."""
     if outcome == "timeout":
         _await_load(ctx, record)
+    elif is_run_read(record):
+        finish_call(ctx, record, Failed(Refusal("StaleCopy", "no relay"), definite=True))
     else:
         attempt = 0 if outcome == "loaded" and not record.rotten else record.attempt + 1
         start_read_attempt(ctx, ctx.update_call(record, attempt=attempt))

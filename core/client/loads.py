@@ -105,10 +105,8 @@ def _on_located(
         route = found.get(group)
         if route is None:
             load.results[position] = _make_failure(ctx, load, extract_refusal(missing.get(group)))
-        elif route.address:
-            routed[position] = route
         else:
-            get.on_route_received(ctx, _add_read(ctx, load, position), route)
+            routed[position] = route
     _start_reads(ctx, load, routed)
 
 
@@ -122,7 +120,7 @@ def _start_reads(ctx: StepContext, load: CallRecord, routed: RoutesByPosition) -
             blocks=first.blocks * len(positions),
             size_bytes=first.size_bytes * len(positions),
         )
-        get.start_read(ctx, _add_read(ctx, load, *positions), whole)
+        get.on_route_received(ctx, _add_read(ctx, load, *positions), whole)
 
 
 def on_completion(ctx: StepContext, load: CallRecord, completion: Completion) -> None:
@@ -149,7 +147,9 @@ def _on_run_read_ended(
     """Deliver the chunks that have arrived whole, even if the read has failed after them."""
     assert read.route is not None
     groups = _get_op(load).groups
-    chunk_routes = split_route(read.route, [groups[position] for position in read.positions])
+    chunk_routes = split_route(
+        get.remove_relay(read.route), [groups[position] for position in read.positions]
+    )
     arrived = get.join_parts(read.parts)
     sizes = tuple(map(len, arrived.data)) or arrived.sizes
     blocks = tuple(range(chunk_routes[0].blocks))
@@ -173,7 +173,9 @@ def _on_run_read_ended(
 def _continue_alone(
     ctx: StepContext, load: CallRecord, position: int, route: Route, failed: Failed
 ) -> None:
-    if failed.refusal.reason in get.OTHER_COPY_REASONS:
+    if not route.address and ctx.now < load.deadline:  # a node may have loaded the run meanwhile
+        get.start_get(ctx, _add_read(ctx, load, position))
+    elif failed.refusal.reason in get.OTHER_COPY_REASONS:
         read = ctx.update_call(_add_read(ctx, load, position), step="read", route=route)
         get.on_stale_route(ctx, read, failed.refusal)
     elif ctx.now < load.deadline:  # for example, the node accepts only smaller requests

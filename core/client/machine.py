@@ -384,6 +384,7 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
     if isinstance(event, requests.NodeRefused) and (
         event.refusal.reason == "Overloaded"
         or _may_write_abort_have_arrived_early(ctx, exchange, event.refusal)
+        or _may_relayed_read_have_arrived_early(ctx, exchange, event.refusal)
     ):
         rpc.schedule_request_resend(ctx, exchange, event.refusal)
         return
@@ -411,6 +412,15 @@ def _may_write_abort_have_arrived_early(
     """
     unknown = isinstance(exchange.message, requests.AbortWrite) and refusal.check == "copy_known"
     return unknown and ctx.now < exchange.started + ctx.config.reserve_wait_ms
+
+
+def _may_relayed_read_have_arrived_early(
+    ctx: StepContext, exchange: Exchange, refusal: Refusal
+) -> bool:
+    """Whether a refused `Read` may have overtaken the directory's notice to its relay."""
+    record = ctx.state.calls.get(exchange.owner)
+    is_early = refusal.check == "copy_known" and exchange.timer.attempts < ctx.config.node_attempts
+    return is_early and record is not None and get.is_relayed(record.route)
 
 
 def resume_stalled_calls(ctx: StepContext) -> None:

@@ -188,7 +188,8 @@ def _store_head(ctx: StepContext, record: CallRecord, got: GotGroup) -> None:
         for start in range(0, len(spec.sizes), blocks)
     ]
     if b"".join(manifests) == spec.manifests:
-        record.op = evolve(op, checksums=got.checksums, data=got.data, node=got.route.node)
+        node = got.route.node if got.route.address else op.node  # a put cannot go to a store
+        record.op = evolve(op, checksums=got.checksums, data=got.data, node=node)
         put.start_put(ctx, record)
     else:
         finish_call(ctx, record, Failed(Refusal("ManifestMismatch"), definite=True))

@@ -33,6 +33,7 @@ OP_DESCRIPTIONS = {
     OpKind.CLONE: "a move between tiers of",
     OpKind.RELEASE: "a release of",
     OpKind.LIST: "a store listing for",
+    OpKind.RELAY: "a relayed read of",
 }
 
 

@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from itertools import islice
 
+from pinfold.core.commands import Spec
+from pinfold.core.node.relaying import start_relayed_read
+from pinfold.core.node.state import find_relay
 from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
@@ -416,22 +419,14 @@ def on_read(ctx: StepContext, request: Read) -> None:
     """Load blocks from the copy's fastest instance, which is guarded until the load completes."""
     copy = ctx.state.copies.get(request.copy)
     reason, check = find_read_refusal(copy)
-    if reason or copy is None:
+    if relay := find_relay(ctx.state, request.copy):
+        if _try_accept_read(ctx, request, relay.spec, OpKind.RELAY):
+            start_relayed_read(ctx, relay, request)
+    elif reason or copy is None:
         ctx.reject_request(request, reason, check=check)
-    elif len(request.blocks) > ctx.config.request_blocks_max:
-        ctx.reject_request(request, "TooLarge", check="request_blocks_max")
-    elif has_invalid_blocks(request.blocks, len(copy.spec.sizes)):
-        ctx.reject_request(
-            request,
-            "BadRequest",
-            "block indexes must be distinct and in range",
-            check="blocks_in_range",
-        )
-    elif is_at_op_limit(ctx, OpKind.LOAD, ctx.config.reads_max):
-        ctx.reject_request(request, "Overloaded", check="reads_max")
-    else:
+    elif _try_accept_read(ctx, request, copy.spec, OpKind.LOAD):
         if not request.patient:
-            promote_before_read(ctx, copy, request.blocks)
+            promote_before_read(ctx, copy, request.blocks, request.span)
         start_load(
             ctx,
             copy,
@@ -441,6 +436,24 @@ def on_read(ctx: StepContext, request: Read) -> None:
             request.patient,
             unverified=request.unverified,
         )
+
+
+def _try_accept_read(ctx: StepContext, request: Read, spec: Spec, kind: OpKind) -> bool:
+    """Refuse an invalid or excessive read. Each kind has its own limit, as a store may hang."""
+    if len(request.blocks) > ctx.config.request_blocks_max:
+        ctx.reject_request(request, "TooLarge", check="request_blocks_max")
+    elif has_invalid_blocks(request.blocks, len(spec.sizes)):
+        ctx.reject_request(
+            request,
+            "BadRequest",
+            "block indexes must be distinct and in range",
+            check="blocks_in_range",
+        )
+    elif is_at_op_limit(ctx, kind, ctx.config.reads_max):
+        ctx.reject_request(request, "Overloaded", check="reads_max")
+    else:
+        return True
+    return False
 
 
 def start_load(
@@ -520,9 +533,10 @@ def on_blocks_loaded(ctx: StepContext, op: StorageOp, event: BlocksLoaded) -> No
     )
     ctx.reply(op.client, response, copy.id)
     if op.client and not op.low_priority:
-        count_chunks_read(ctx, copy.id, count_chunk_starts(copy.spec, op.blocks))
-        if 0 in op.blocks:
-            record_read(ctx.state, copy.id, 1)
+        chunks = count_chunk_starts(copy.spec, op.blocks)
+        count_chunks_read(ctx, copy.id, chunks)
+        if chunks:
+            record_read(ctx.state, copy.id, chunks)
     place = find_instance_in_tier(copy, op.tier)
     if op.client and place is not None and place.stage is Stage.VERIFIED:
         ctx.state.lru[op.tier].move_to_end(copy.id)
@@ -541,7 +555,7 @@ def on_shared_memory_reads(ctx: StepContext, request: HaveRead) -> None:
                 lru.move_to_end(copy)
         state.shared_reads[copy] = state.shared_reads.get(copy, 0) + chunks
         count_chunks_read(ctx, copy, chunks)
-        record_read(state, copy, convert_to_whole_reads(state, copy, chunks))
+        record_read(state, copy, chunks)
 
 
 def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:

@@ -25,7 +25,7 @@ from pinfold.core import events, orders, requests
 from pinfold.core.effects import Instance, Ready
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Reason
-from pinfold.core.node import admission, copy_jobs, freeing, guards, io, registration, tiering
+from pinfold.core.node import admission, copy_jobs, freeing, guards, io, registration, relaying, tiering
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import (
     NO_SPEC,
@@ -298,6 +298,7 @@ FAILURE_HANDLERS: Final[
     OpKind.CLONE: _on_clone_failed,
     OpKind.RELEASE: freeing.on_release_failed,
     OpKind.LIST: _on_list_failed,
+    OpKind.RELAY: relaying.on_relayed_read_failed,
 }
 
 
@@ -309,6 +310,9 @@ def on_op_completed(ctx: StepContext, event: Any) -> None:
     """
     kind, handler = COMPLETION_HANDLERS[type(event)]
     op = ctx.state.ops.get(event.job)
+    if op is not None and op.kind is OpKind.RELAY and kind is OpKind.LOAD:
+        kind = OpKind.RELAY
+        handler = relaying.on_relayed_blocks_loaded
     if op is None or op.kind is not kind or (kind is not OpKind.LIST and op.copy != event.copy):
         ctx.ignore_event()
         return
@@ -347,6 +351,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     orders.RegisterAgain: registration.on_register_again,
     orders.FencedOff: registration.on_fenced_off,
     orders.Prefetch: tiering.on_prefetch,
+    orders.Relay: relaying.on_relay_notice,
     orders.PeerGone: guards.on_peer_gone,
     requests.Write: refuse_if_fenced(io.on_write),
     requests.EndWrite: refuse_if_fenced(io.on_end_write),

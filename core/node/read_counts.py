@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.core.ids import CopyId
 from pinfold.core.node.context import StepContext
-from pinfold.core.node.state import NodeState
+from pinfold.core.node.state import NodeState, find_spec
 from pinfold.core.requests import HaveRead
 
 
@@ -32,6 +32,5 @@ def convert_to_whole_reads(state: NodeState, copy: CopyId, chunks: int) -> int:
 
     The directory multiplies the result by the group's size, to get the node's load.
     """
-    if copy not in state.copies:
-        return chunks
-    return -(-chunks // len(state.copies[copy].spec.chunks))
+    spec = find_spec(state, copy)
+    return chunks if spec is None else -(-chunks // len(spec.chunks))

@@ -348,6 +348,7 @@ def _build_next_inventory_parts(ctx: StepContext, link: DirectoryLink) -> list[I
             config.name, link.incarnation, link.term, link.number, link.snapshot + 1, 0, count, ()
         )
         first.run_slots = config.run_slots
+        first.can_relay = bool(config.run_slots and config.stores)
         sending = PartialInventory(first, get_id_range(state, link.shard), ctx.specs_requested)
     message = sending.message
     ids = sending.remaining

@@ -34,7 +34,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.node.allocator import SlotPool, make_slot_pool
-from pinfold.core.orders import Fetch, Reserve, Spill
+from pinfold.core.orders import Fetch, Relay, Reserve, Spill
 from pinfold.core.reports import Condition, Inventory, Lasting, TierFill
 from pinfold.core.requests import Write
 from pinfold.core.runs import RUNS_IN_MEMORY
@@ -332,6 +332,8 @@ class OpKind(IntEnum):
     CLONE = 3
     RELEASE = 4
     LIST = 5
+    RELAY = 6
+    """A `LoadBlocks` from a shared store, for a client."""
 
 
 @define
@@ -543,9 +545,9 @@ class NodeState:
     """Tiers whose device has been lost."""
     shared_reads: dict[CopyId, int] = soft(dict)
     """Per copy, how many of the counted `reads` used shared memory."""
-    recent_reads: dict[CopyId, bool] = soft(dict)
-    """The copies with a file that clients read last, as many as there are copies in memory, oldest
-    first. The value is True for a *hot* copy: one that was read again while it was listed.
+    recent_reads: dict[CopyId, int] = soft(dict)
+    """The copies with a file that clients read last, about as many as memory holds, oldest first.
+    The value is the number of chunks read since the copy was listed, until it is hot.
     """
     split_reads: dict[CopyId, int] = soft(dict)
     """The slots of each promoted copy whose first block was requested, but not yet its last."""
@@ -557,6 +559,8 @@ class NodeState:
 
     queued_jobs: tuple[dict[CopyId, tuple[Fetch | Spill, int]], ...] = soft(lambda: ({}, {}))
     """The orders beyond `jobs_max` with their deadlines: those for stores, then those for peers."""
+    relays: dict[CopyId, Relay] = soft(dict)
+    """The runs in shared stores that clients may read through this node, oldest first."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""
@@ -606,6 +610,21 @@ def list_copies_in_range(state: NodeState, ids: IdRange, limit: int | None) -> l
             break
         copies.append(state.copies[copy_id])
     return copies
+
+
+def find_relay(state: NodeState, copy: CopyId) -> Relay | None:
+    """Return the notice under which a read of `copy` goes to a shared store, or None.
+
+    The node has a record of an object only while it writes or deletes that object.
+    """
+    return None if copy in state.copies else state.relays.get(copy)
+
+
+def find_spec(state: NodeState, copy: CopyId) -> Spec | None:
+    """Return the spec of a copy that the node has or relays, or None."""
+    # The notice comes first, because the record of an object that is being deleted has no spec.
+    record = state.relays.get(copy) or state.copies.get(copy)
+    return None if record is None else record.spec
 
 
 def find_instance_in_tier(copy: Copy, tier: Tier) -> Place | None:

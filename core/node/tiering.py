@@ -14,7 +14,7 @@ needs no write. On shutdown, a node writes spares for the copies that are only i
 If they do not fit, it asks the directory to evict, which alone knows the holds and the order.
 
 On a full node, writing a copy to a file displaces a spare, whose copy must later be written again.
-So the copy that has the spare is demoted instead, unless it is hot (`NodeState.recent_reads`).
+So the copy that has the spare is demoted instead, unless it is hot (`is_hot`).
 
 See Tiering within a node in protocol.md.
 """
@@ -52,6 +52,7 @@ from pinfold.core.node.state import (
 )
 from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
+from pinfold.core.runs import is_large_part
 from pinfold.core.split_tables import link_if_large
 
 MOVE_CANDIDATES_MAX = 64
@@ -387,9 +388,9 @@ def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, 
     if tier not in state.spares or slots <= _count_unoccupied_slots(ctx, tier):
         return False
     for copy_id in islice(state.spares[tier], MOVE_CANDIDATES_MAX):
-        if state.recent_reads.get(copy_id):
-            return False
         copy = state.copies[copy_id]
+        if is_hot(state, copy):
+            return False
         place = find_instance_in_tier(copy, source)
         spare = find_spare_instance_of_copy(copy)
         is_read = (copy_id, source) in state.guard_counts or (copy_id, tier) in state.guard_counts
@@ -440,12 +441,13 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
             return
 
 
-def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...]) -> None:
+def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...], span: int = 0) -> None:
     """Start promoting a copy whose file is about to be read, or cancel its queued promotion.
 
     The load follows the promotion and uses its bytes, so the file is read once. A read never waits
     for a demotion: if memory is full, it only makes space for later reads. A read that is split
-    into several requests is decided by the one with block 0.
+    into several requests is decided by the first. A read of less than half of a run promotes it
+    only if that was queued anyway. `span` is as in `Read`.
     """
     state = ctx.state
     is_finished = len(copy.spec.sizes) - 1 in blocks
@@ -453,8 +455,14 @@ def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...]) -
         state.split_reads.pop(copy.id, None)
     if not any(place.instance.tier in state.spares for place in copy.places):
         return
-    state.promotions.pop(copy.id, None)
-    if 0 not in blocks:
+    was_queued = state.promotions.pop(copy.id, None) is not None
+    if copy.spec.members:
+        is_worthwhile = was_queued or is_large_part(copy.spec, max(span, len(blocks)))
+        will_finish = blocks[0] + span == len(copy.spec.sizes)
+    else:
+        is_worthwhile = 0 in blocks
+        will_finish = True
+    if not is_worthwhile:
         return
     # A client interleaves the requests of many groups. Promoting them all would displace the first
     # ones before their remaining blocks are read.
@@ -470,7 +478,7 @@ def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...]) -
         _start_promotions(ctx)
         start_demotions(ctx)
         state.promotions = queued
-    if not is_finished and _has_two_places(state, copy.id):
+    if will_finish and not is_finished and _has_two_places(state, copy.id):
         state.split_reads[copy.id] = copy.spec.slots
 
 
@@ -492,18 +500,28 @@ def promote_after_read(ctx: StepContext, copy: Copy, tier: Tier) -> None:
 
     This reads a file for a second time, which only a hot copy is worth.
     """
-    if tier not in ctx.state.spares or ctx.state.recent_reads.get(copy.id):
+    if tier not in ctx.state.spares or is_hot(ctx.state, copy):
         queue_promotion(ctx, copy)
 
 
-def record_read(state: NodeState, copy: CopyId, count: int) -> None:
-    """Add `count` reads of a copy to `recent_reads`, if it has a file and memory to compete for."""
+def is_hot(state: NodeState, copy: Copy) -> bool:
+    """Return whether recent reads of a copy have cost more than reading it whole."""
+    return state.recent_reads.get(copy.id, 0) > len(copy.spec.chunks)
+
+
+def record_read(state: NodeState, copy: CopyId, chunks: int) -> None:
+    """Add chunks of a copy to `recent_reads`, if it has a file and memory to compete for."""
+    spec = state.copies[copy].spec
     places = state.copies[copy].places
     if len(state.slots) == 1 or not any(place.instance.tier in state.spares for place in places):
         return
     recent = state.recent_reads = link_if_large(state.recent_reads)
-    recent[copy] = recent.pop(copy, None) is not None or count > 1
+    recent[copy] = min(recent.pop(copy, 0) + chunks, len(spec.chunks) + 1)
     in_memory = sum([len(lru) for tier, lru in state.lru.items() if tier not in state.spares])
+    if spec.members:
+        # Short hits do not fill memory, so the runs that would fit into it count as well.
+        free = [pool.free_slots for tier, pool in state.slots.items() if tier not in state.spares]
+        in_memory += sum(free) // max(1, spec.slots)
     while len(recent) > max(1, in_memory):
         del recent[next(iter(recent))]
 

@@ -17,9 +17,10 @@ from pinfold.core.ids import NO_COPY, CopyId, Peer, Tier
 from pinfold.core.limits import UNLIMITED, TenantLimits
 from pinfold.core.node import Node
 from pinfold.core.node.guards import find_write_refusal
-from pinfold.core.node.state import OpKind, find_readable_instance
+from pinfold.core.node.state import OpKind, find_readable_instance, find_relay, find_spec
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
 from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
+from pinfold.loops.relay_queue import RelayQueue
 from pinfold.transport.base import MIB, Destination
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
@@ -73,6 +74,7 @@ class FlowControl:
         self._buffered_bytes = 0
         self._released_sizes: deque[int] = deque()
         self._reads: dict[Peer, dict[str, Read]] = {}
+        self.relayed = RelayQueue(machine, self.sum_block_bytes)
         self._notice_ms = self._last_progress_ms = self._held_bytes = 0
         self.has_io_progress = False
         """Whether any storage I/O has completed since `send_progress_notices` last notified
@@ -143,11 +145,14 @@ class FlowControl:
 
     @property
     def queued_reads(self) -> int:
-        return sum(map(len, self._reads.values()))
+        return sum(map(len, [*self._reads.values(), *self.relayed.queues.values()]))
 
     def enqueue_read(self, source: Peer, read: Read) -> None:
         """Queue a read. A retry replaces the original request."""
-        reads = self._reads.setdefault(source, {})
+        if relay := find_relay(self._machine.state, read.copy):
+            reads = self.relayed.queues.setdefault((relay.store, source), {})
+        else:
+            reads = self._reads.setdefault(source, {})
         # Streams have their own bound.
         if len(reads) < QUEUE_MAX or (source, read.token) in self.streamed_reads:
             reads[read.token] = read
@@ -155,12 +160,19 @@ class FlowControl:
             self._send_overloaded_refusal(source, read.token, "reads_max")
 
     def cancel_read(self, source: Peer, token: str) -> None:
+        self.relayed.cancel(source, token)
         reads = self._reads.get(source, {})
         if reads.pop(token, None) and not reads:
             del self._reads[source]
 
     def admit_reads(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
         """Yield the queued reads that may start now, serving clients round-robin."""
+        if self.relayed.queues:
+            backlog = Counter(self._wire.unsent_bytes()) + self.streamed_bytes
+            # While the buffers are full, only clients that take their responses get more.
+            limit = CLIENT_BUFFER_BYTES if backlog.total() < READ_BUFFER_BYTES else 0
+            yield from self.relayed.take_admitted({c for c in backlog if backlog[c] > limit})
+            self._wire.wakes_on_send = bool(self.relayed.queues)
         if not self._reads:
             return
         loads = [
@@ -207,7 +219,7 @@ class FlowControl:
                     yield client, read
             if reads:
                 self._reads[client] = reads
-        self._wire.wakes_on_send = bool(self._reads)
+        self._wire.wakes_on_send = bool(self._reads or self.relayed.queues)
 
     def _sort_waiting_clients(self, now_ms: int) -> list[Peer]:
         """Return the waiting clients, ordered by the deadline of their next read."""
@@ -225,21 +237,26 @@ class FlowControl:
         )
 
     def sum_block_bytes(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
-        copy = self._machine.state.copies.get(copy_id)
-        sizes = () if copy is None else copy.spec.sizes
+        spec = find_spec(self._machine.state, copy_id)
+        sizes = () if spec is None else spec.sizes
         return sum([sizes[block] for block in blocks if 0 <= block < len(sizes)])
 
     def send_progress_notices(self, now_ms: int) -> None:
         """Notify waiting clients that their requests are queued, while storage I/O progresses.
 
-        The clients would otherwise consider the node dead.
+        The clients would otherwise consider the node dead. Those that wait for a shared store are
+        always notified, because its delays say nothing about this node.
         """
-        if now_ms < self._notice_ms or not self.has_io_progress:
+        if now_ms < self._notice_ms:
+            return
+        tokens = self.relayed.map_waiting_tokens() if self._machine.state.relays else {}
+        if not (tokens or self.has_io_progress):
             return
         self._notice_ms = now_ms + NOTICE_MS
+        if self.has_io_progress:
+            tokens |= {client: next(iter(reads)) for client, reads in self._reads.items()}
+            tokens |= self._wire.get_in_progress_write_token_by_client() | self.waiting_writes
         self.has_io_progress = False
-        tokens = {client: next(iter(reads)) for client, reads in self._reads.items()}
-        tokens |= self._wire.get_in_progress_write_token_by_client() | self.waiting_writes
         for client, token in tokens.items():
             if self._wire.protocol_version_of(client) == VERSION:
                 self._send_overloaded_refusal(client, token, QUEUED)

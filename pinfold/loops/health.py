@@ -96,6 +96,8 @@ class FailureDetector:
         self._probed_ms: dict[NodeName, int] = {}
         self._suspects: tuple[NodeName, ...] = ()
         self._is_disk_hung = False
+        self.unreadable_stores: set[NodeName] = set()
+        """As reported in the last heartbeat."""
 
     def send(self, target: str, message: Any) -> None:
         if self.eraser and type(message) in (Heartbeat, Inventory):
@@ -284,6 +286,7 @@ class FailureDetector:
                 details.setdefault(store, f"is slow or hung: no probe succeeded in {waited_ms} ms")
             if store in self._probed_ms or silent.get(store, 0) >= PROBE_AFTER_MS:
                 self._probe_store(store)
+        self.unreadable_stores = unreadable - {DISK}
         for medium, detail in details.items():
             part, name = (Part.STORE, f"store {medium}") if medium else (Part.DISK, "disk")
             yield Symptom(part, medium, f"{name} {detail}", medium in unreadable)

@@ -31,6 +31,7 @@ from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import PRIORITIES, UNLIMITED, WHOLE, TenantLimits, limits_of
 from pinfold.core.node import Node
+from pinfold.core.node.state import find_spec
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.requests import Read, Write
 from pinfold.loops.throttle import SECOND, Throttle
@@ -85,8 +86,8 @@ class TenantIsolation:
         return demands
 
     def limits_for_request(self, request: Read | Write) -> TenantLimits:
-        copy = self._machine.state.copies.get(request.copy) if self.tenant_limits else None
-        return UNLIMITED if copy is None else limits_of(self.tenant_limits, copy.spec.key.tenant)
+        spec = find_spec(self._machine.state, request.copy) if self.tenant_limits else None
+        return UNLIMITED if spec is None else limits_of(self.tenant_limits, spec.key.tenant)
 
     def try_admit_read(self, source: Peer, read: Read, caller: str, now: int) -> bool:
         """Return True if a read may proceed, or False if it was queued or refused by the rate
@@ -95,13 +96,13 @@ class TenantIsolation:
         `caller` is the tenant of the sender's access key, or "" if it has none. Reads by other
         nodes are not limited, but a sender with a tenant's key cannot pass as a node.
         """
-        copy = self._machine.state.copies.get(read.copy)
-        if copy is None or (caller != copy.spec.key.tenant if caller else read.patient):
+        spec = find_spec(self._machine.state, read.copy)
+        if spec is None or (caller != spec.key.tenant if caller else read.patient):
             return True
         limits = self.limits_for_request(read)
         is_limited = limits.read_bytes_per_s or limits.requests_per_s
         return not is_limited or self.throttle.try_admit_request(
-            copy.spec.key.tenant, limits, source, read, now
+            spec.key.tenant, limits, source, read, now
         )
 
     def _compute_read_cost(self, limits: TenantLimits, read: Read) -> int:
@@ -109,8 +110,8 @@ class TenantIsolation:
         return max([amount * SECOND // rate for amount, rate in uses if rate])
 
     def _sum_block_bytes(self, request: Read | Write) -> int:
-        copy = self._machine.state.copies.get(request.copy)
-        sizes = () if copy is None else copy.spec.sizes
+        spec = find_spec(self._machine.state, request.copy)
+        sizes = () if spec is None else spec.sizes
         return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
 
     def try_defer_request(self, source: Peer, request: Read | Write, now: int) -> bool:

@@ -53,7 +53,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.node.read_counts import list_reported_chunks
-from pinfold.core.node.state import NodeState, get_tier_usage
+from pinfold.core.node.state import NodeState, find_spec, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat, Part
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
@@ -461,8 +461,8 @@ class NodeStats(Stats):
                     self.tracer.record_span("node Read", extract_trace(response), now_us - since_us)
                 if 0 in response.blocks:  # count one hit per group, even if it is read in parts
                     self.count_event(HIT_METRICS[response.tier])
-                if copy := state.copies.get(response.copy):
-                    chunks = count_chunk_starts(copy.spec, response.blocks)
+                if spec := find_spec(state, response.copy):
+                    chunks = count_chunk_starts(spec, response.blocks)
                     self.count_event(CHUNK_HIT_METRICS[response.tier], chunks)
 
     def record_storage_io(self, operation: Transfer, waited_us: int, took_us: int) -> None:

@@ -138,6 +138,16 @@ class TierIgnoringChecksums(MemoryTier):
         return compute_checksums(stored.spec.checksum, data)
 
 
+class TierReadingRangesFromTheStart(MemoryTier):
+    """Reads adjacent blocks of a run, which have one size, without their offset."""
+
+    seen_by = "test_a_part_is_loaded_and_verified_alone"
+
+    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
+        is_range = len(set(spec.sizes)) == 1 and len(blocks) > 1
+        return super().load(instance, spec, range(len(blocks)) if is_range else blocks)
+
+
 class TierIgnoringBlockRewrites(MemoryTier):
     """Keeps a block's first data when the block is rewritten."""
 

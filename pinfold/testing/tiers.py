@@ -182,6 +182,22 @@ class TierConformance:
         assert tuple(sums) == (sample.checksums[3], sample.checksums[0], sample.checksums[3])
         assert tier.load(sample.instance, sample.spec, ()) == ((), ())
 
+    def test_a_part_is_loaded_and_verified_alone(self) -> None:
+        """Adjacent blocks from the middle of a run load, even if another block is corrupt.
+
+        A tier that can only verify whole copies works too, but its short hits cost more.
+        """
+        tier = self.fresh()
+        sample = self.sample(1, (64,) * 8)
+        self.put(tier, sample)
+        assert tuple(_load(tier, sample, 3, 4)[0]) == sample.checksums[3:5]
+        self.turn_a_bit(tier, sample, 5)
+        try:
+            _, data = _load(tier, sample, 3, 4)
+        except (TierCorrupt, TierLost):
+            raise SkipTest("this tier reads more than the requested blocks") from None
+        assert tuple(map(bytes, data)) == sample.data[3:5]
+
     def test_a_block_written_again_before_sealing_is_replaced(self) -> None:
         """Rewriting a block before `verify` replaces the block's earlier data."""
         tier = self.fresh()

@@ -30,8 +30,9 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
+from tests.support import partial_hits
 from tests.support.processes import PINFOLD, make_cli_runner, wait_until
-from tests.support.seaweed import BUCKET, fetch, run_seaweed
+from tests.support.seaweed import BUCKET, fetch, observe_downloads, run_seaweed
 
 pytestmark = [
     pytest.mark.processes,
@@ -284,3 +285,19 @@ def test_cluster_survives_expiry_and_store_faults(bucket_url):
         wait_until(raw.marked, "the mark is restored")
         wait_until(lambda: cache.find_prefix([make_key(0)]), "the store is readable")
         assert list(map(bytes, cache.get_cache(make_key(0)).data)) == data
+
+
+def test_hit_costs_its_own_bytes(bucket_url):
+    values = partial_hits.VALUES | {
+        "stores.plain.path": f"{bucket_url}/plain",
+        "stores.packed.path": f"{bucket_url}/packed",
+        "stores.packed.compression": "zstd",
+    }
+    pieces = []
+    with (
+        observe_downloads(pieces.append),
+        LocalCluster(ClusterOptions(("n1",), stores=(), values=values)) as cluster,
+        pinfold.connect(cluster.endpoint, timeout_ms=60_000) as cache,
+    ):
+        for store in ("plain", "packed"):
+            partial_hits.check_hits_cost_their_bytes(cache, store, lambda: sum(pieces))

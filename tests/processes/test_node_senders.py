@@ -15,10 +15,13 @@ from pinfold.core.plain import INT_MAX
 from pinfold.core.reports import Condition
 from pinfold.loops.logs import RATE_LIMIT_COUNT, Log, make_log
 from pinfold.loops.node import SILENCE_MS, NodeLoop
+from pinfold.loops.roles import Roles
 from pinfold.processes.node import NodeProcess
 from pinfold.processes.serving import ProcessHost
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters
+from pinfold.transport.keys import Allowlist
+from tests.loops.test_roles import KEYS, PEERS
 from tests.support.node_harness import make_spec
 
 DIRECTORY = Peer("tcp://127.0.0.1:1")
@@ -192,6 +195,20 @@ def test_node_ignores_out_of_range_read_counts(
     loop.run_once()
     assert loop.machine.state.reads == {COPY: 3}
     assert loop.stats.flatten_metrics()["hits.DRAM"] == 3
+
+
+def test_relayed_run_is_read_only_by_its_tenant(loop: NodeLoop) -> None:
+    spec = make_spec("a")
+    notice = orders.Relay(0, COPY, NodeName("cold"), spec, b"m")
+    loop._on_message(UNKNOWN_PEER, notice)
+    assert not loop.machine.state.relays
+    loop._roles = Roles(Allowlist(lambda: {key.public: role for role, key in KEYS.items()}))
+    client = PEERS["client:a"]
+    for tenant, loads in (("b", 0), ("a", 1)):
+        notice.spec = evolve(spec, key=evolve(spec.key, tenant=tenant))
+        loop._on_message(DIRECTORY, notice)
+        loop._on_message(client, requests.Read(client, "t", COPY, (0,)))
+        assert len(loop.machine.state.ops) == loads
 
 
 def test_node_accepts_blocks_only_from_the_fetch_source(loop: NodeLoop) -> None:

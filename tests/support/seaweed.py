@@ -2,10 +2,13 @@
 
 import json
 import os
+import select
 import socket
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from socketserver import ThreadingTCPServer
+from threading import Thread
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
@@ -34,6 +37,32 @@ def local_aws_environment(endpoint):
         for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
             patch.setenv(name, "dummy")
         yield
+
+
+@contextmanager
+def observe_downloads(on_bytes):
+    """Send new clients through a proxy, which reports the size of each piece of a response."""
+    port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
+
+    def forward(client, *_):
+        with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as server:
+            while True:
+                source = select.select([client, server], [], [])[0][0]
+                if not (data := source.recv(1 << 16)):
+                    return
+                if source is server:
+                    on_bytes(len(data))
+                (client if source is server else server).sendall(data)
+
+    with ThreadingTCPServer(("127.0.0.1", 0), forward) as proxy:
+        proxy.daemon_threads = True
+        proxy.socket.listen(128)
+        Thread(target=proxy.serve_forever, daemon=True).start()
+        try:
+            with local_aws_environment(f"http://127.0.0.1:{proxy.server_address[1]}"):
+                yield
+        finally:
+            proxy.shutdown()
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from tests.support.node_harness import make_spec, manifest_of
 
 OMITTED_FIELDS = {
     "run_slots",
+    "can_relay",
     "client",
     "token",
     "shard",

@@ -18,12 +18,13 @@ from pinfold.core.commands import Replicate
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement
 from pinfold.core.directory.records import capacity, chains, health, members, quotas, replicas
-from pinfold.core.directory.records.indexes import remove_nested_item, set_nested_item
-from pinfold.core.directory.state import DirectoryState
+from pinfold.core.directory.records.indexes import add_count, remove_nested_item, set_nested_item
+from pinfold.core.directory.state import DirectoryState, Group
 from pinfold.core.effects import Send
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, NodeName, Role, Tier
 from pinfold.core.orders import Prefetch
+from pinfold.core.runs import is_large_part
 
 QUEUE_MAX: Final = 4_096
 IN_FLIGHT_MAX: Final = capacity.TRANSFERS_MAX
@@ -34,12 +35,19 @@ def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) 
     """Start loading the groups that a lookup found on SSD or in a shared store into memory.
 
     Nodes are asked to load their own copies. Groups in a shared store are queued for replication to
-    a node.
+    a node. A run is left where it is if the lookup has found less than half of it.
     """
     state = ctx.state
     slow = {route.run or route.group: route for route in routes if route.tier >= Tier.SSD}
     if not slow:
         return
+    blocks: dict[GroupId, int] = {}
+    for route in routes:
+        if route.run in slow:
+            add_count(blocks, route.run, route.blocks)
+    short = {run for run in blocks if not is_large_part(state.groups[run].spec, blocks[run])}
+    slow = {group: route for group, route in slow.items() if group not in short}
+    routes = [route for route in routes if route.run not in short]
     for name in dict.fromkeys([route.node for route in slow.values() if route.address]):
         copies = tuple({route.copy: None for route in routes if route.node == name})
         ctx.send.append(Send(state.nodes[name].address, Prefetch(state.meta.shard, copies)))
@@ -56,12 +64,42 @@ def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) 
 def request_load(ctx: StepContext, group_id: GroupId, near: NodeName) -> None:
     """Queue the load of a group that a reader waits for."""
     state = ctx.state
-    for key in [key for key in state.prefetches if key[0]]:
-        remove_nested_item(state.prefetches, key, group_id)
+    _cancel_prefetch(state, group_id)
     if _needs_load(state, group_id):
         set_nested_item(
             state.prefetches, (False, near if near in state.nodes else ""), group_id, None
         )
+        ctx.request_tick(ctx.now)
+
+
+def _cancel_prefetch(state: DirectoryState, group_id: GroupId) -> bool:
+    """Remove a group from the queues of prefetches, and return whether it was in one."""
+    keys = [key for key, queue in state.prefetches.items() if key[0] and group_id in queue]
+    for key in keys:
+        remove_nested_item(state.prefetches, key, group_id)
+    return bool(keys)
+
+
+def request_load_beside_relay(ctx: StepContext, run: Group, blocks: int, relay: NodeName) -> None:
+    """Load a run of which a client will now read `blocks` through a relay, if that is worthwhile.
+
+    A load that starts at once shares its bytes with the relay. A later one reads them again, so it
+    waits in the queue only if earlier relayed reads have cost as much as the whole run.
+    """
+    state = ctx.state
+    if not _needs_load(state, run.id):
+        return
+    earlier = state.relayed_blocks.pop(run.id, 0)
+    state.relayed_blocks[run.id] = min(earlier + blocks, len(run.spec.sizes))
+    if len(state.relayed_blocks) > QUEUE_MAX:
+        del state.relayed_blocks[next(iter(state.relayed_blocks))]
+    was_queued = _cancel_prefetch(state, run.id)
+    key = True, relay
+    if earlier >= len(run.spec.sizes) and len(state.prefetches.get(key, ())) < QUEUE_MAX:
+        set_nested_item(state.prefetches, key, run.id, None)
+        ctx.request_tick(ctx.now)
+    elif was_queued or is_large_part(run.spec, blocks):
+        state.immediate_loads[run.id] = relay
         ctx.request_tick(ctx.now)
 
 
@@ -97,6 +135,10 @@ def advance_prefetches(ctx: StepContext) -> None:
     ):
         del state.fresh[group_id]
         state.unranked[group_id] = None
+    for group_id, relay in state.immediate_loads.items():
+        if _needs_load(state, group_id):
+            _start_load(ctx, group_id, relay, 1)
+    state.immediate_loads.clear()
     for key, queue in sorted(state.prefetches.items()):
         is_prefetch, node = key
         for group_id in list(islice(queue, 4 * IN_FLIGHT_MAX)):
@@ -156,4 +198,5 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
         eviction.evict_for_quota(ctx, spec.key.tenant, slots)
     if not isinstance(replicas.begin_replication(ctx, Replicate(group_id, target)), Refusal):
         ctx.increment_counter("prefetches")
+        state.relayed_blocks.pop(group_id, None)
     return True

@@ -289,6 +289,7 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
         has_unknown_copies=False,
         erased=event.erased,
         run_slots=event.run_slots,
+        can_relay=event.can_relay,
     )
     compare_inventory_batch(ctx, node.name)
 

@@ -325,8 +325,8 @@ def _describe_requested_objects(
     entries = []
     for copy in sought:
         values = read_block_checksums(store, list_file_block_addresses(store, name, copy)) or ()
-        spec = participants.specs[values[0] // 1_000 - 1] if values else None
-        if spec is not None and len(values) == len(spec.sizes):
+        spec = participants.find_spec_of_content(values) if values else None
+        if spec is not None:
             manifest = compute_manifest(spec, values)
             entries.append(
                 InventoryEntry(
@@ -484,6 +484,12 @@ class Storage:
                 for block, checksum in zip(operation.blocks, operation.checksums, strict=True)
             }
             return events.BlocksStored(job, copy)
+        if isinstance(operation, LoadBlocks) and instance.place:
+            sealed = read_block_checksums(self.store, addresses)
+            if sealed is None:
+                return events.WorkFailed(job, copy, Reason.LOST)
+            loaded = tuple([CORRUPTED if failure else sealed[block] for block in operation.blocks])
+            return events.BlocksLoaded(job, copy, loaded, sealed_checksums=sealed)
         if isinstance(operation, LoadBlocks):
             wanted = [addresses[block] for block in operation.blocks]
             if failure:

@@ -18,7 +18,7 @@ from pinfold.verify.checker.expressions import Expressions
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.pool import Pool, compute_key_digest
 from pinfold.verify.checker.storage_model import compute_manifest
-from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile, WorldFileError
+from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
 from pinfold.verify.reference import Reference
 
 NOW: Final = 1
@@ -99,8 +99,6 @@ class Participants:
 
     def _declare_runs(self) -> None:
         """Name each writer's run of a group and its child (`g+h@a`), and its head (`g@a`)."""
-        if self.stores:
-            raise WorldFileError(f"world {self.file.name}: runs cannot be combined with stores")
         pairs = [(self.group_index[s.parent], at) for at, s in enumerate(self.specs) if s.parent]
         for pair, (writer, name) in product(pairs, enumerate([*self.clients, "setup"])):
             chunks = tuple([self.specs[at].group for at in pair])
@@ -142,6 +140,20 @@ class Participants:
         """
         blocks = len(self.specs[group].sizes)
         return tuple([1_000 * (group + 1) + 100 * (writer + 1) + block for block in range(blocks)])
+
+    def find_spec_of_content(self, checksums: tuple[int, ...]) -> Spec | None:
+        """Return the group or run that has all these `block_checksums`, or None.
+
+        A head has the content of its single chunk, so worlds must keep heads out of stores.
+        """
+        first = self.specs[checksums[0] // 1_000 - 1]
+        size = len(first.sizes)
+        if len(checksums) <= size:
+            return first if len(checksums) == size else None
+        manifests = compute_manifest(first, checksums[:size]) + compute_manifest(
+            first, checksums[size:]
+        )
+        return next((spec for spec in self.specs if spec.manifests == manifests), None)
 
     def offer(self, spec: Spec, checksums: tuple[int, ...]) -> None:
         self.offers.setdefault(spec.group, {})[compute_manifest(spec, checksums)] = checksums

@@ -25,6 +25,7 @@ from pinfold.verify.promises import (  # noqa: F401
     node_orders,
     node_passes,
     node_refusals,
+    node_relays,
     node_reports,
     node_requests,
     node_results,

@@ -222,11 +222,28 @@ def _could_be_promoted(step: NodeStep, key: CopyId) -> bool:
     )
 
 
+def _is_worth_promoting(step: NodeStep) -> bool:
+    read = step.event
+    spec = step.find_spec(read.copy)
+    if spec is None or not spec.members:
+        return 0 in read.blocks
+    return max(int(read.span), len(read.blocks)) / len(spec.sizes) >= 0.5
+
+
+@on_active_node(requests.Read)
+def check_short_hit_loads_no_other_blocks(step: NodeStep) -> None:
+    """TIER-1: a read of less than half of a run starts no promotion that was not queued."""
+    key = step.event.copy
+    if not _is_worth_promoting(step) and key not in step.before.promotions:
+        promoted = [move.copy for move in step.started_moves if move.target < move.source]
+        require(key not in promoted, "TIER-1", "a short hit reads all of {}", key)
+
+
 @on_active_node(requests.Read)
 def check_read_promotes_file(step: NodeStep) -> None:
-    """TIER-1: a client's read from the start of a file promotes it, if no other is under way."""
+    """TIER-1: a read of a file's start, or of half of a run, promotes it unless another moves."""
     read = step.event
-    if read.patient or 0 not in read.blocks or step.after.moves or step.after.split_reads:
+    if read.patient or not _is_worth_promoting(step) or step.after.moves or step.after.split_reads:
         return
     if any(load.instance.tier is Tier.SSD for load in step.list_io(effects.LoadBlocks)):
         require(
@@ -268,8 +285,9 @@ def _list_client_reads(step: NodeStep) -> list[tuple[CopyId, int]]:
             for key, count in whole
         ]
     op = step.op
-    if op and op.kind is OpKind.LOAD and not op.low_priority and step.list_replies(requests.Blocks):
-        spec = copies[op.copy].spec
+    if op and not op.low_priority and step.list_replies(requests.Blocks):
+        spec = step.find_spec(op.copy)
+        assert spec is not None
         starts = range(0, len(spec.sizes), spec.key.blocks) if spec.members else [0]
         return [(op.copy, len(set(starts) & set(op.blocks)))]
     return []
@@ -279,7 +297,7 @@ def _list_client_reads(step: NodeStep) -> list[tuple[CopyId, int]]:
 def check_read_makes_copy_warmest(step: NodeStep) -> None:
     """TIER-1: the copy that a client has read last is the last to be demoted from its tier."""
     reads = _list_client_reads(step)
-    if not reads:
+    if not reads or (step.op and step.op.kind is OpKind.RELAY):
         return
     key, _ = reads[-1]
     tiers = [step.op.tier] if step.op else list(step.after.lru)

@@ -19,9 +19,10 @@ from pinfold.verify.promises.rules import require
 
 
 def _iter_copy_io(step: NodeStep) -> Iterator[tuple[Any, StorageOp]]:
-    """Yield each request for I/O on a copy, with the node's record of it."""
+    """Yield each request for I/O on one of the node's copies, with the node's record of it."""
     for io in step.ready.transfer:
-        if type(io) is not effects.ListStore:
+        is_relayed = step.relay_of_read and type(io) is effects.LoadBlocks
+        if type(io) is not effects.ListStore and not is_relayed:
             yield io, step.after.ops[io.job]
 
 
@@ -77,6 +78,8 @@ def check_io_verifies_expected_content(step: NodeStep) -> None:
 def check_read_loads_its_blocks(step: NodeStep) -> None:
     """BYTES-1: a read loads its blocks from the fastest tier, or all if no checksums are known."""
     read = step.event
+    if step.relay_of_read:
+        return
     for load in step.list_io(effects.LoadBlocks):
         copy = step.before.copies[read.copy]
         blocks = read.blocks if copy.checksums else tuple(range(len(copy.spec.sizes)))

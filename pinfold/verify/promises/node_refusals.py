@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pinfold.core import events, requests
 from pinfold.core.ids import NO_COPY, CopyId, Reason, manifest_hash
 from pinfold.core.node.state import Copy, OpKind, StorageOp
+from pinfold.core.orders import Relay
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_requests import (
     RESPONSES,
@@ -84,6 +85,8 @@ def _iter_causes(step: NodeStep) -> Causes:
         case requests.Acquire() if (request.client, request.token) in state.guard_by_token:
             guard = state.guards[state.guard_by_token[request.client, request.token]]
             yield "BadRequest", list_differing_fields(guard, request, ("copy", "owner", "write"))
+        case requests.Read() if relay := step.relay_of_read:
+            yield from _iter_causes_for_read(step, relay, OpKind.RELAY)
         case _:
             copy = state.copies.get(request.copy)
             if copy is None or copy.store:
@@ -103,9 +106,7 @@ def _iter_causes_for_copy(step: NodeStep, copy: Copy) -> Causes:
         yield "Overloaded", len(step.before.guards) >= config.guards_max
     if type(request) is requests.Read:
         yield "NotVerified", not is_verified(copy)
-        yield "BadRequest", not _are_blocks_valid(request.blocks, copy)
-        yield "TooLarge", len(request.blocks) > config.request_blocks_max
-        yield "Overloaded", len(_list_ops(step, OpKind.LOAD)) >= config.reads_max
+        yield from _iter_causes_for_read(step, copy, OpKind.LOAD)
     elif type(request) is requests.Acquire and not request.write:
         yield "NotVerified", not is_verified(copy)
     elif not is_verified(copy):
@@ -116,6 +117,13 @@ def _iter_causes_for_copy(step: NodeStep, copy: Copy) -> Causes:
         yield "ManifestMismatch", request.manifest != copy.manifest
     else:
         yield "BadRequest", not _may_repeat_write(request, copy)
+
+
+def _iter_causes_for_read(step: NodeStep, copy: Copy | Relay, kind: OpKind) -> Causes:
+    blocks = step.event.blocks
+    yield "BadRequest", not _are_blocks_valid(blocks, copy)
+    yield "TooLarge", len(blocks) > step.config.request_blocks_max
+    yield "Overloaded", len(_list_ops(step, kind)) >= step.config.reads_max
 
 
 def _may_repeat_write(request: object, copy: Copy) -> bool:
@@ -176,7 +184,7 @@ def _list_ops(step: NodeStep, kind: OpKind) -> list[StorageOp]:
     return [op for op in step.before.ops.values() if op.kind is kind]
 
 
-def _are_blocks_valid(blocks: tuple[int, ...], copy: Copy) -> bool:
+def _are_blocks_valid(blocks: tuple[int, ...], copy: Copy | Relay) -> bool:
     distinct = set(blocks) & set(range(len(copy.spec.sizes)))
     return 0 < len(blocks) == len(distinct)
 
@@ -210,7 +218,11 @@ def _iter_late_causes(step: NodeStep, key: CopyId) -> Causes:
     has_failed = copy and copy.failed
     yield "Fenced", step.after.fenced
     yield "Cancelled", has_failed
-    if kind is OpKind.LOAD:
+    if kind is OpKind.RELAY:
+        yield "TierFailed", failure in (Reason.FAILED, Reason.NO_SPACE)
+        yield "Corrupt", failure in (None, Reason.CORRUPT)
+        yield "StaleCopy", failure is Reason.LOST or not (failure or step.event.sealed_checksums)
+    elif kind is OpKind.LOAD:
         yield "TierFailed", failure in (Reason.FAILED, Reason.NO_SPACE)
         yield "Corrupt", is_gone and failure in (None, Reason.CORRUPT)
         yield "StaleCopy", is_gone and failure in (Reason.LOST, Reason.FAILED)

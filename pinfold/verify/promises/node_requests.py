@@ -80,9 +80,7 @@ def check_response_names_node_and_copy(step: NodeStep) -> None:
         response = reply.message
         require(response.node == step.config.name, "ANSWER-1", "{} names another node", response)
         if not _is_for_event(step, reply):
-            require(
-                response.copy in step.before.copies, "ANSWER-1", "{} names another copy", response
-            )
+            require(step.find_spec(response.copy), "ANSWER-1", "{} names another copy", response)
 
 
 @on_node_protocol(*RESPONSES)
@@ -172,7 +170,8 @@ def check_read_returns_loaded_blocks(step: NodeStep) -> None:
     result = step.event
     for response in step.list_replies(requests.Blocks):
         assert op is not None
-        spec = step.before.copies[op.copy].spec
+        spec = step.find_spec(op.copy)
+        assert spec is not None
         positions = [op.loaded.index(block) for block in op.blocks]
         wrong = list_wrong_fields(
             response,

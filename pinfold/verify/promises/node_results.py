@@ -47,7 +47,7 @@ def check_copy_is_verified_by_its_hash(step: NodeStep) -> None:
 def check_only_intact_blocks_are_served(step: NodeStep) -> None:
     """BYTES-1: blocks are served if they match the hash. If not, their instance is dropped."""
     op = step.op
-    if op is None or op.copy not in step.before.copies:
+    if op is None or op.kind is not OpKind.LOAD:
         return
     is_served = bool(step.list_replies(requests.Blocks))
     if _is_intact(step.before.copies[op.copy], op.loaded, step.event.checksums):

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Any, get_args
 
 from pinfold.core import events, orders, reports, requests
+from pinfold.core.commands import Spec
 from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.node import Node
@@ -69,6 +70,18 @@ class NodeStep:
     def find_fetch(self) -> CopyJob | None:
         """Return the fetch that a peer's response belongs to, as it was before the step."""
         return self.before.jobs.get(self.before.fetch_tokens.get(self.event.token, NO_COPY))
+
+    def find_spec(self, copy: CopyId) -> Spec | None:
+        """Return the spec of a copy that the node had, or was told to relay."""
+        record = self.before.relays.get(copy) or self.before.copies.get(copy)
+        return None if record is None else record.spec
+
+    @property
+    def relay_of_read(self) -> orders.Relay | None:
+        """The directory's notice, if the event is a read of an object that the node relays."""
+        if type(self.event) is not requests.Read or self.event.copy in self.before.copies:
+            return None
+        return self.before.relays.get(self.event.copy)
 
     @cached_property
     def changed_copies(self) -> list[tuple[Copy | None, Copy | None]]:

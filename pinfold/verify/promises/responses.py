@@ -227,10 +227,12 @@ def _is_calm(state: DirectoryState, route: answers.Route) -> bool:
 def check_load_goes_to_callers_node(step: Step) -> None:
     """ROUTE-2: a load from a shared store is queued for the caller's node, if that is known."""
     for key, queue in step.after.prefetches.items():
-        if queue != step.before.prefetches.get(key):
+        if queue.keys() - step.before.prefetches.get(key, {}).keys():
             _, node = key
             near = _get_near_node(step)
             expected = near if near in step.after.nodes else ""
+            if relay := getattr(step.answer, "relay", ""):
+                (expected,) = [n.name for n in step.after.nodes.values() if n.address == relay]
             require(node == expected, "ROUTE-2", "{} prefetches to {}", step.event, node)
 
 
@@ -246,13 +248,20 @@ def check_only_counted_lookups_change_hit_rate(step: Step) -> None:
 @on_response(*LOOKUPS)
 def check_lookup_prefetches_files(step: Step) -> None:
     """TIER-1: a chain lookup prefetches the files before its first miss, and a prefetch all."""
-    wanted = list(_iter_routes_to_prefetch(step.event, step.answer.routes))
+    found = list(_iter_routes_to_prefetch(step.event, step.answer.routes))
+    wanted = [route for route in found if not _is_short_hit_in_file(step, route, found)]
     hinted = {copy for hint in step.list_sent(orders.Prefetch) for copy in hint.copies}
     files = {route.copy for route in wanted if route.address and route.tier >= Tier.SSD}
     require(files <= hinted, "TIER-1", "{} does not prefetch {}", step.event, files)
     require(
         hinted <= {route.copy for route in wanted}, "TIER-1", "a needless prefetch of {}", hinted
     )
+
+
+def _is_short_hit_in_file(step: Step, route: answers.Route, found: list[answers.Route]) -> bool:
+    """Here each chunk has a route of its own, which names its whole group."""
+    hits = sum(other.group == route.group for other in found)
+    return route.tier >= Tier.SSD and hits < len(step.after.groups[route.group].spec.chunks) / 2
 
 
 def _iter_routes_to_prefetch(lookup: Any, routes: list[answers.Route]) -> Iterator[answers.Route]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple, get_args
 
-from pinfold.core import answers, commands
+from pinfold.core import answers, commands, orders
 from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.directory.state import Copy, DirectoryState, Group, Waiter
 from pinfold.core.ids import (
@@ -116,6 +116,26 @@ def check_wait_ends_with_true_outcome(step: Step) -> None:
         elif told == "loaded":
             is_local = any(not copy.store for copy in _list_sources(step.after, wait.waiter))
             require(is_local, "WAIT-1", "a load ends without a copy on a node")
+
+
+@on_query(answers.Awaited)
+def check_relay_is_notified(step: Step) -> None:
+    """WAIT-1: a relay is named only on request, understands its notice, and has a readable run."""
+    query = step.event
+    notices = [send for send in step.ready.send if type(send.message) is orders.Relay]
+    is_relayed = step.answer.outcome == "relayed"
+    expected = [step.answer.relay] if is_relayed else []
+    require([send.target for send in notices] == expected, "WAIT-1", "the wrong relay is notified")
+    state = step.after
+    for send in notices:
+        notice = send.message
+        group = _find_group(state, query)
+        require(query.relay_blocks and notice.copy == query.copy, "WAIT-1", "an unwanted relay")
+        wrong = list_differing_fields(notice, group, ("spec", "manifest"))
+        sources = [(copy.id, copy.node) for copy in _list_sources(state, query)]
+        require(not wrong and (notice.copy, notice.store) in sources, "WAIT-1", "{}", notice)
+        able = [state.nodes[name].address for name, link in state.links.items() if link.can_relay]
+        require(send.target in able, "WAIT-1", "{} cannot relay", send.target)
 
 
 @on_query(answers.Awaited)

@@ -29,7 +29,15 @@ from pinfold.verify.simulator.model import (
     list_chunk_numbers,
 )
 
-RUN_FIELDS: Final = ("run", "names", "head_of", "knows_runs", "Create.copies")
+RUN_FIELDS: Final = (
+    "run",
+    "names",
+    "head_of",
+    "knows_runs",
+    "Create.copies",
+    "relay_blocks",
+    "span",
+)
 """These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
 BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
 CALLS: Final = (calls.PutGroup, calls.BeginGroup, calls.GetGroup, calls.ReadRoute)

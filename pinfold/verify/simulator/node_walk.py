@@ -16,6 +16,7 @@ from pinfold.core.node import Node
 from pinfold.core.node.machine import earliest_timer_deadline
 from pinfold.core.node.state import NO_SPEC, Copy, NodeConfig, OpKind, TierRoom
 from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.core.runs import make_run_spec
 from pinfold.verify.constants import replace_constants
 from pinfold.verify.reference import require
 from pinfold.verify.simulator.config import STORE, Rng
@@ -93,6 +94,27 @@ class NodeWalk:
                 if event := self.rng.pick(kinds)():
                     self._step(event)
             self._stop()
+            self._read_parts_of_run()
+
+    def _read_parts_of_run(self) -> None:
+        """Read a run of four chunks in parts, through a relay and from a new process's file."""
+        rng = self.rng
+        spec = make_run_spec(SPECS[6], tuple([each.group for each in SPECS[6:10]]), bytes(64))
+        stored = CopyId(0, 2**42, 0)
+        local = CopyId(0, 2**42, 1)
+        rooms = TierRoom(Tier.DRAM, 2 * spec.slots), TierRoom(Tier.SSD, 2 * spec.slots, slab=False)
+        self.node = Node(evolve(self.node.config, tiers=rooms), "parts")
+        self._step(
+            events.InstanceFound(local, spec, _hash(spec), Tier.SSD, True, _list_checksums(spec))
+        )
+        self._step(orders.Relay(0, stored, NodeName("store"), spec, _hash(spec)))
+        for _ in range(6):
+            blocks = rng.mostly(rng.pick(((0,), (2,))), (1, 2, 3), (len(spec.sizes),))
+            token = f"walk{len(self.taken)}"
+            span = rng.mostly(0, len(spec.sizes))
+            self._step(requests.Read(PROBE, token, rng.pick((stored, local)), blocks, span=span))
+            if event := self._complete():
+                self._step(event)
 
     def _stop(self) -> None:
         """Shut the node down or replace it, while its storage operations complete."""
@@ -351,6 +373,13 @@ class NodeWalk:
             is_write = op.kind in (OpKind.STORE, OpKind.CLONE)
             reason = rng.pick([*FAILURES, *[Reason.NO_SPACE] * 3 * is_write])
             return events.WorkFailed(op.job, op.copy, reason, "injected")
+        if op.kind is OpKind.RELAY:
+            intact = _list_checksums(state.relays[op.copy].spec)
+            sealed = rng.pick((intact, intact, intact[::-1], ()))
+            source = rng.mostly(sealed or intact, (0,) * len(intact))
+            return events.BlocksLoaded(
+                op.job, op.copy, tuple([source[at] for at in op.blocks]), (), sealed
+            )
         copy = state.copies[op.copy]
         manifest = self._rarely(
             (state.jobs.get(op.copy) or copy.pending_seal or copy).manifest, b"!"

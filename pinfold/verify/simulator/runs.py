@@ -7,9 +7,9 @@ from typing import Any
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Do, GetGroup, PutGroup
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NodeName
+from pinfold.core.ids import GroupId, NodeName
 from pinfold.core.runs import make_run_spec
-from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.config import STORE, Rng
 from pinfold.verify.simulator.episodes import finish_work
 from pinfold.verify.simulator.model import (
     CLIENTS,
@@ -47,11 +47,23 @@ def put_runs(run: Run, client: int, dice: int) -> None:
     was_paused = process.paused
     process.paused = True
     is_new = rng.random_below(2)
-    for spec in pick_stretch(rng):
+    stretch = pick_stretch(rng)
+    for spec in stretch:
         op = run.add_new_content(PutGroup(spec, (), **options), None if is_new else 0)
         run.submit_call(process.address, op, 1_500)
     process.paused = was_paused
     run.world.settle()
+    if run.world.shape.with_store and not rng.random_below(2):
+        _read_from_store(run, client, [each.group for each in stretch])
+
+
+def _read_from_store(run: Run, client: int, chunks: list[GroupId]) -> None:
+    """Move a new run to the store, and start reads of it that the next faults can meet."""
+    run.world.advance(60)
+    run.submit_call(CLIENTS[client], Do(commands.Move(chunks[0], STORE)), 1_000)
+    run.world.advance(120)
+    for chunk in (*chunks[1:], chunks[0], chunks[0]):
+        run.submit_call(CLIENTS[client], GetGroup(chunk), 1_500)
 
 
 def branch(run: Run, client: int, dice: int) -> None:

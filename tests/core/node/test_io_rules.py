@@ -368,7 +368,7 @@ def test_later_request_of_a_split_read_does_not_make_a_copy_hot():
     for job, block in enumerate((0, 1), 1):
         handle(ctx, evolve(READ, blocks=(block,)))
         handle(ctx, events.BlocksLoaded(job, C1, (SUMS[block],)))
-    assert ctx.state.recent_reads == {C1: False}
+    assert ctx.state.recent_reads == {C1: 1}
 
 
 def test_shared_memory_reads_add_up_and_the_oldest_are_dropped():

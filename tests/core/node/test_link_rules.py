@@ -50,7 +50,7 @@ from tests.support.node_harness import C9, DIRECTORY, READER, STORE, make_config
 EMPTY = (TierFill(DRAM, 8), TierFill(SSD, 8))
 REGISTER = Register("n1", "b1", "node/n1", 12, EMPTY, (STORE,), 4, copies_max=1_000_000)
 HEARTBEAT = Heartbeat("n1", 3, 2, 5, EMPTY, address="node/n1")
-INVENTORY = Inventory("n1", 3, 2, 5, 1, 0, 1, (), run_slots=1)
+INVENTORY = Inventory("n1", 3, 2, 5, 1, 0, 1, (), run_slots=1, can_relay=True)
 SENDING = PartialInventory(INVENTORY, (NO_COPY, NO_COPY), frozenset())
 REGISTERED = orders.Registered(0, 2, "n1", "b1", 3, 1_000)
 TAKEN = orders.NameTaken(0, 2, "n1", "b1", 7, "node/old", heard_ms=50, lease_ms=30, left_ms=9)
@@ -346,7 +346,16 @@ def test_identify_page_describes_verified_copies_up_to_the_size_limit(
         make_entry(C3, second_spec),
     )
     page = Send(
-        DIRECTORY, evolve(INVENTORY, number=6, snapshot=0, entries=entries, page=True, run_slots=0)
+        DIRECTORY,
+        evolve(
+            INVENTORY,
+            number=6,
+            snapshot=0,
+            entries=entries,
+            page=True,
+            run_slots=0,
+            can_relay=False,
+        ),
     )
     order = orders.Identify((C1, C5, C2, C3), page=True)
     check_link_change(ctx, order, [page], number=6, inventory_at=NOW + 70, sending=None)

@@ -210,11 +210,11 @@ def test_demotion_of_a_promoted_copy_only_releases_memory():
     [
         (4, {}, None, []),
         (5, {}, None, [C1]),
-        (5, {C1: False, C2: True}, None, [C1]),
-        (5, {C1: True}, None, []),
+        (5, {C1: 1, C2: 2}, None, [C1]),
+        (5, {C1: 2}, None, []),
         (5, {}, DRAM, [C2]),
         (5, {}, SSD, [C2]),
-        (5, {C2: True}, SSD, []),
+        (5, {C2: 2}, SSD, []),
     ],
 )
 def test_copy_that_would_lose_its_spare_is_demoted_unless_hot(slots, hot, guarded, reverted):
@@ -487,8 +487,8 @@ def test_single_read_may_promote_more_than_half_of_memory():
     [
         (DRAM, {}, False, True),
         (SSD, {}, True, False),
-        (SSD, {C1: False}, True, False),
-        (SSD, {C1: True}, True, True),
+        (SSD, {C1: 1}, True, False),
+        (SSD, {C1: 2}, True, True),
     ],
 )
 def test_file_is_promoted_before_a_read_and_memory_after_it(tier, recent, before, after):
@@ -519,14 +519,14 @@ def test_recent_reads_list_as_many_files_as_memory_has_copies():
         tiering.record_read(ctx.state, copy, count)
         return list(ctx.state.recent_reads.items())
 
-    assert read(C1) == [(C1, False)]
-    assert read(C2) == [(C2, False)]
+    assert read(C1) == [(C1, 1)]
+    assert read(C2) == [(C2, 1)]
     add_copy(ctx, C4, PROMOTED)
     add_copy(ctx, C5)
-    assert read(C5) == [(C2, False)]
-    assert read(C4, 2) == [(C2, False), (C4, True)]
-    assert read(C2) == [(C4, True), (C2, True)]
-    assert read(C3) == [(C2, True), (C3, False)]
+    assert read(C5) == [(C2, 1)]
+    assert read(C4, 2) == [(C2, 1), (C4, 2)]
+    assert read(C2) == [(C4, 2), (C2, 2)]
+    assert read(C3) == [(C2, 2), (C3, 1)]
 
 
 def test_node_with_one_tier_keeps_no_recent_reads():
