@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from time import monotonic
+from time import monotonic, thread_time
 from typing import Final
 
 PIECE_BYTES: Final = 2**20
@@ -24,6 +24,34 @@ class _Contention:
 
 def is_gil_contended() -> bool:
     return monotonic() < _Contention.until_s
+
+
+class ContentionMeter:
+    """Learns from the calls that it surrounds, each of which releases the GIL once.
+
+    Its finding does not expire, so that it also serves the first transfer after a pause.
+    """
+
+    def __init__(self) -> None:
+        self._score = 0
+        self._idle_s = 0.0
+
+    @property
+    def is_contended(self) -> bool:
+        return self._score >= _SLOW_PIECES
+
+    def __enter__(self) -> None:
+        self._idle_s = monotonic() - thread_time()
+
+    def __exit__(self, *exception: object) -> None:
+        now = monotonic()
+        interval_s = sys.getswitchinterval()
+        if now - thread_time() - self._idle_s < interval_s:
+            self._score = max(0, self._score - 1)
+            return
+        self._score = min(self._score + 1, 2 * _SLOW_PIECES)
+        if self.is_contended:
+            _Contention.until_s = now + _BUSY_INTERVALS * interval_s
 
 
 def should_keep_gil(size_bytes: int) -> bool:

@@ -15,7 +15,7 @@ The network transport has these layers, each built on the previous one:
 The layers use these modules:
 
 - `sockets` wraps ZeroMQ, and `direct` wraps the Unix and TCP sockets that bypass it.
-- `streams` and `channel` carry large reads and writes.
+- `streams` and `channel` carry large reads and writes, with `frames` and `slab_writes`.
 - `released` serves the clients and custom transports of earlier releases.
 - `links` tracks connection state, and `queues` has the bounded queues.
 - `buffers` copies frames and reuses their memory.

@@ -51,6 +51,8 @@ from pinfold.core.requests import Payload
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
+BATCH_REQUESTS_MAX: Final = 512
+"""The most requests in one batch on a stream."""
 
 Buffer = bytes | bytearray | memoryview
 """A buffer that can hold a frame."""

@@ -15,10 +15,12 @@ from typing import Any, Final
 from weakref import ref
 
 from pinfold.gil import should_keep_gil
+from pinfold.loans import LentBlock
 from pinfold.transport.base import KIB, MIB, MisuseError
 
 _PyBUF_SIMPLE: Final = 0
 _PyBUF_WRITABLE: Final = 1
+_PyBUF_WRITE: Final = 0x200
 
 
 class _PyBuffer(ctypes.Structure):
@@ -45,6 +47,9 @@ _get_buffer.restype = ctypes.c_int
 _release_buffer = ctypes.pythonapi.PyBuffer_Release
 _release_buffer.argtypes = (ctypes.POINTER(_PyBuffer),)
 _release_buffer.restype = None
+_view_memory = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
+    ("PyMemoryView_FromMemory", ctypes.pythonapi)
+)
 
 
 def buffer_address(buffer: Any, flags: int = _PyBUF_SIMPLE) -> int:
@@ -57,6 +62,54 @@ def buffer_address(buffer: Any, flags: int = _PyBUF_SIMPLE) -> int:
     address: int = raw.buf or 0
     _release_buffer(raw)
     return address
+
+
+def list_address_ranges(views: Sequence[memoryview]) -> list[range]:
+    """Return the addresses of flat, nonempty views, with adjacent ones merged."""
+    starts: list[int] = []
+    ends: list[int] = []
+    for view in views:
+        if view.readonly:
+            start = buffer_address(view)
+        else:  # several times faster
+            start = ctypes.addressof(ctypes.c_char.from_buffer(view))
+        if ends and ends[-1] == start:
+            ends[-1] += len(view)
+        else:
+            starts.append(start)
+            ends.append(start + len(view))
+    return list(map(range, starts, ends))
+
+
+def join_adjacent(views: Sequence[memoryview]) -> Sequence[memoryview]:
+    """Return the same memory in as few views as possible, valid only while `views` exist."""
+    if len(views) == 1:
+        return views
+    return [
+        _view_memory(each.start, len(each), _PyBUF_WRITE) for each in list_address_ranges(views)
+    ]
+
+
+def _flatten_buffer(buffer: Any) -> bytes | memoryview:
+    """Return a buffer as bytes or a flat byte view, without copying.
+
+    Raise `MisuseError` if it is not a contiguous buffer.
+    """
+    if type(buffer) in (bytes, LentBlock):
+        return bytes(buffer)
+    try:
+        view = memoryview(buffer)
+        # `cast` fails for a view with a zero-length dimension, so treat an empty view separately.
+        return view.cast("B") if view.nbytes else memoryview(b"")
+    except TypeError as error:
+        raise MisuseError(
+            f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}"
+        ) from error
+
+
+def flatten_buffers(buffers: Sequence[Any]) -> list[bytes | memoryview]:
+    """Return each buffer as flat bytes. Raise `MisuseError` for a non-contiguous buffer."""
+    return [_flatten_buffer(buffer) for buffer in buffers]
 
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)

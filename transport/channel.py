@@ -13,19 +13,27 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from functools import cache
+from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
+from pinfold.gil import ContentionMeter
 from pinfold.loans import Loan
 from pinfold.transport.base import MIB, BadBytes
+from pinfold.transport.buffers import copy_bytes, join_adjacent
 from pinfold.transport.direct import IOV_MAX, drop_leading_bytes
+from pinfold.transport.frames import SMALL_BYTES, FramePool
 
 FRAME_BYTES: Final = MIB
+LARGE_FRAME_BYTES: Final = 16 * MIB
+"""A reader beside a busy thread asks for this size, because each frame releases the GIL anew."""
 KEY_BYTES_MAX: Final = 64 << 30
 """A channel is not reused after this many bytes, which is well within the limit of a GCM key."""
 _LENGTH_BYTES = 4
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
+_READ_AHEAD_BYTES = 4_096
+_BORROW_RETRY_S = 0.02
 
 
 class BadFrame(BadBytes):
@@ -42,9 +50,11 @@ def find_cipher() -> Any:
     return AESGCM if hasattr(AESGCM, "decrypt_into") else None
 
 
-def split_into_pieces(buffers: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    """Regroup flat buffers into lists of at most `size` bytes and `IOV_MAX` views."""
-    piece = list[Any]()
+def split_into_pieces(
+    buffers: Iterable[Any], size: int, views_max: float = IOV_MAX
+) -> Iterator[list[memoryview]]:
+    """Regroup flat buffers into lists of at most `size` bytes and `views_max` views."""
+    piece = list[memoryview]()
     space = size
     for buffer in buffers:
         rest = memoryview(buffer)
@@ -52,7 +62,7 @@ def split_into_pieces(buffers: Iterable[Any], size: int) -> Iterator[list[Any]]:
             piece.append(rest[:space])
             rest = rest[space:]
             space -= len(piece[-1])
-            if not space or len(piece) == IOV_MAX:
+            if not space or len(piece) == views_max:
                 yield piece
                 piece = []
                 space = size
@@ -66,14 +76,26 @@ class Channel:
     `on_stall` is called after each `stall_s` without progress, and may raise to give up.
     """
 
-    def __init__(self, sock: socket.socket, stall_s: float) -> None:
+    def __init__(
+        self, sock: socket.socket, stall_s: float, frames: FramePool | None = None
+    ) -> None:
         sock.setblocking(True)
         timeout = struct.pack("@2l", *divmod(int(stall_s * 1e6), 10**6))
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             sock.setsockopt(socket.SOL_SOCKET, option, timeout)
         self.socket = sock
         self._stall_s = stall_s
-        self.on_stall: Callable[[], object] = bool
+        self.on_stall: Callable[[], None] | None = None
+        self.deadline_s = inf
+        """When an unfinished step raises TimeoutError, even if bytes trickle in."""
+        self.frame_bytes_max = FRAME_BYTES
+        """The largest frame that the peer may send."""
+        self.gil = ContentionMeter()
+        self._frames = frames or FramePool()
+        self._unread = memoryview(b"")
+        """The rest of the last frame's text."""
+        self._ahead = b""
+        """Received bytes of the next frames."""
         self.active_s = monotonic()
         """When bytes last moved."""
         self.encrypted_bytes = 0
@@ -82,28 +104,44 @@ class Channel:
     def start_encrypting(self, send_key: bytes, receive_key: bytes) -> None:
         self._encryptor, self._decryptor = map(find_cipher(), (send_key, receive_key))
         self._sent_frames = self._received_frames = 0
-        self._frame = memoryview(bytearray(FRAME_BYTES + _TAG_BYTES))
-        self._unread = memoryview(b"")
 
-    def send(self, buffers: Iterable[Any], loan: Loan | None = None) -> None:
+    def send(self, buffers: Iterable[Any], loan: Loan | None = None, frame_bytes: int = 0) -> None:
         """Send the buffers. Once their `loan` is recalled, the remaining bytes are zeros."""
         if self._encryptor is not None:
-            for piece in split_into_pieces(buffers, FRAME_BYTES):
+            for piece in split_into_pieces(buffers, frame_bytes or FRAME_BYTES, inf):
                 self._send_frame(piece, loan)
         else:
             self._send_plain([each for each in buffers if len(each)], loan)
 
-    def _send_frame(self, piece: list[Any], loan: Loan | None) -> None:
+    def _send_frame(self, piece: list[memoryview], loan: Loan | None) -> None:
         size = sum(map(len, piece))
-        frame = self._frame[: size + _TAG_BYTES]
-        nonce = self._sent_frames.to_bytes(_NONCE_BYTES)
-        self._sent_frames += 1
-        self.encrypted_bytes += size
-        with loan or nullcontext(True) as is_valid:
-            parts = piece if is_valid else [bytes(size)]
-            text = parts[0] if len(parts) == 1 else b"".join(parts)
-            self._encryptor.encrypt_into(nonce, text, None, frame)
-        self._send_plain([size.to_bytes(_LENGTH_BYTES), frame], None)
+        parts = join_adjacent(piece)
+        is_scattered = len(parts) > 1
+        # The cipher needs contiguous text, apart from the frame.
+        buffer = self._frames.try_borrow(2 * size if is_scattered else size, is_optional=True)
+        if buffer is None:
+            self.send(piece, loan, size // 4)
+            return
+        try:
+            frame = buffer[: size + _TAG_BYTES]
+            nonce = self._sent_frames.to_bytes(_NONCE_BYTES)
+            self._sent_frames += 1
+            self.encrypted_bytes += size
+            with loan or nullcontext(True) as is_valid:
+                if not is_valid:
+                    text = memoryview(bytes(size))
+                elif is_scattered:
+                    text = buffer[len(frame) :][:size]
+                    offset = 0
+                    for part in parts:
+                        offset += copy_bytes(part, text[offset:])
+                else:
+                    text = parts[0]
+                self._encryptor.encrypt_into(nonce, text, None, frame)
+            del text  # zeros are outside the pool, and the peer may stall
+            self._send_plain([size.to_bytes(_LENGTH_BYTES), frame], None)
+        finally:
+            self._frames.give_back(buffer)
 
     def _send_plain(self, views: list[Any], loan: Loan | None) -> None:
         # A recall waits for the system call, which therefore must not block.
@@ -116,7 +154,7 @@ class Channel:
                 self.active_s = monotonic()
             drop_leading_bytes(views, sent)
             if views and not (self._wait_for(select.POLLOUT, self._stall_s) if loan else sent):
-                self.on_stall()
+                self._stall()
 
     def receive(self, size: int) -> bytearray:
         buffer = bytearray(size)
@@ -128,53 +166,119 @@ class Channel:
         if self._encryptor is None:
             self._receive_plain([each for each in buffers if len(each)])
             return
-        for buffer in buffers:
-            rest = buffer
-            while rest:
-                count = min(len(rest), len(self._unread))
-                rest[:count], self._unread = self._unread[:count], self._unread[count:]
-                rest = rest[count or self._receive_frame(rest) :]
+        views = [each for each in buffers if len(each)]
+        while views:
+            if self._unread:
+                self._unread = _scatter(self._unread, views)
+            else:
+                self._receive_frame(views)
+            if views:
+                self._check_deadline()
 
-    def _receive_frame(self, target: memoryview) -> int:
-        """Decrypt a frame into `target` and return its size. If it is larger, keep it unread."""
+    def _receive_frame(self, views: list[memoryview]) -> None:
+        """Decrypt a frame into the first views, and remove what is filled from the list."""
+        size = self._receive_frame_size()
+        piece = next(split_into_pieces(views, size, inf))
+        targets = list(join_adjacent(piece))
+        fits = len(targets[0]) == size
+        buffer = self._borrow(size if fits else 2 * size)
+        try:
+            frame = buffer[: size + _TAG_BYTES]
+            count = min(len(frame), len(self._ahead))
+            frame[:count] = self._ahead[:count]
+            self._ahead = self._ahead[count:]
+            if count < len(frame):
+                self._receive_plain([frame[count:]])
+            text = targets[0] if fits else buffer[len(frame) :][:size]
+            self._decrypt(frame, text)
+            if not fits:
+                self._unread = memoryview(bytes(_scatter(text, targets)))
+        finally:
+            self._frames.give_back(buffer)
+        drop_leading_bytes(views, size - len(self._unread))
+
+    def _receive_frame_size(self) -> int:
+        """Read ahead, so that one system call receives a whole message and the next length."""
+        while len(self._ahead) < _LENGTH_BYTES:
+            buffer = memoryview(bytearray(_READ_AHEAD_BYTES))
+            self._ahead += buffer[: self._receive_some([buffer], 0)]
+        size = int.from_bytes(self._ahead[:_LENGTH_BYTES])
+        self._ahead = self._ahead[_LENGTH_BYTES:]
+        if not 0 < size <= self.frame_bytes_max:
+            raise BadFrame("an encrypted frame has an invalid length")
+        return size
+
+    def _decrypt(self, frame: memoryview, text: memoryview) -> None:
         from cryptography.exceptions import InvalidTag
 
-        self._receive_plain([self._frame[:_LENGTH_BYTES]])
-        size = int.from_bytes(self._frame[:_LENGTH_BYTES])
-        if not 0 < size <= FRAME_BYTES:
-            raise BadFrame("an encrypted frame has an invalid length")
-        frame = self._frame[: size + _TAG_BYTES]
-        fits = size <= len(target)
-        self._receive_plain([frame])
         nonce = self._received_frames.to_bytes(_NONCE_BYTES)
         self._received_frames += 1
-        self.encrypted_bytes += size
+        self.encrypted_bytes += len(text)
         try:
-            if fits:
-                self._decryptor.decrypt_into(nonce, frame, None, target[:size])
-            else:
-                self._unread = memoryview(self._decryptor.decrypt(nonce, frame, None))
+            with self.gil if len(text) > SMALL_BYTES else nullcontext():
+                self._decryptor.decrypt_into(nonce, frame, None, text)
         except InvalidTag:
             raise BadFrame("an encrypted frame was changed in transit") from None
-        return size if fits else 0
+
+    def _borrow(self, size: int, *, is_optional: bool = False) -> memoryview:
+        pause_s = _BORROW_RETRY_S
+        while (buffer := self._frames.try_borrow(size, is_optional=is_optional)) is None:
+            if self._wait_for(select.POLLRDHUP, pause_s):
+                raise ConnectionResetError("the peer has closed the stream")
+            pause_s = min(2 * pause_s, self._stall_s)
+            self._stall()
+        return buffer
 
     def _receive_plain(self, views: list[memoryview]) -> None:
         while views:
-            try:
-                count = self.socket.recvmsg_into(views[:IOV_MAX], 0, socket.MSG_WAITALL)[0]
-            except BlockingIOError:
-                self.on_stall()
-                continue
-            if not count:
-                raise ConnectionResetError("the peer has closed the stream")
-            self.active_s = monotonic()
-            drop_leading_bytes(views, count)
+            drop_leading_bytes(views, self._receive_some(views[:IOV_MAX], socket.MSG_WAITALL))
+            if views:
+                self._check_deadline()
 
-    def has_input(self) -> bool:
+    def _receive_some(self, views: list[memoryview], flags: int) -> int:
+        if self.deadline_s < inf:
+            flags = 0  # each byte that trickles in would prolong MSG_WAITALL on a Unix socket
+        try:
+            count = self.socket.recvmsg_into(views, 0, flags)[0]
+        except BlockingIOError:
+            self._stall()
+            return 0
+        if not count:
+            raise ConnectionResetError("the peer has closed the stream")
+        self.active_s = monotonic()
+        return count
+
+    def discard_until_closed(self) -> NoReturn:
+        buffer = memoryview(bytearray(_READ_AHEAD_BYTES))
+        while True:
+            self._receive_some([buffer], 0)
+            self._check_deadline()
+
+    def _stall(self) -> None:
+        self._check_deadline()
+        if self.on_stall is not None:
+            self.on_stall()
+
+    def _check_deadline(self) -> None:
+        if monotonic() >= self.deadline_s:
+            raise TimeoutError("the peer did not complete a handshake or a request in time")
+
+    def has_input(self, timeout_s: float = 0) -> bool:
         """Return whether bytes have arrived, or the peer has closed the connection."""
-        return self._wait_for(select.POLLIN, 0)
+        return bool(self._unread or self._ahead) or self._wait_for(select.POLLIN, timeout_s)
 
     def _wait_for(self, event: int, timeout_s: float) -> bool:
         poller = select.poll()
         poller.register(self.socket, event)
         return bool(poller.poll(timeout_s * 1_000))
+
+
+def _scatter(text: memoryview, views: list[memoryview]) -> memoryview:
+    """Copy text to the first views, remove what is filled from the list, and return the rest."""
+    offset = 0
+    for view in views:
+        offset += copy_bytes(text[offset : offset + len(view)], view)
+        if offset == len(text):
+            break
+    drop_leading_bytes(views, offset)
+    return text[offset:] or memoryview(b"")  # an empty slice would keep the text alive

@@ -21,7 +21,6 @@ from typing import Any, Final
 
 from pinfold.core.ids import Peer
 from pinfold.core.plain import PlainError, UnknownClass
-from pinfold.loans import LentBlock
 from pinfold.packing import Dialect, Packer
 from pinfold.transport.base import (
     LIMITS,
@@ -33,6 +32,7 @@ from pinfold.transport.base import (
     UnknownType,
     WrongVersion,
 )
+from pinfold.transport.buffers import flatten_buffers as flatten_buffers
 from pinfold.transport.envelope import (
     MAGIC,
     PAYLOAD_FIELDS,
@@ -117,28 +117,6 @@ def encode_envelope(
             f"({limits.head_bytes_max})"
         )
     return data, payload
-
-
-def _flatten_buffer(buffer: Any) -> Block:
-    """Return a buffer as bytes or a flat byte view, without copying.
-
-    Raise `MisuseError` if it is not a contiguous buffer.
-    """
-    if type(buffer) in (bytes, LentBlock):
-        return bytes(buffer)
-    try:
-        view = memoryview(buffer)
-        # `cast` fails for a view with a zero-length dimension, so treat an empty view separately.
-        return view.cast("B") if view.nbytes else memoryview(b"")
-    except TypeError as error:
-        raise MisuseError(
-            f"a payload must be contiguous buffers, got {type(buffer).__name__}: {error}"
-        ) from error
-
-
-def flatten_buffers(buffers: Sequence[Any]) -> list[Block]:
-    """Return each buffer as a `Block`. Raise `MisuseError` for a non-contiguous buffer."""
-    return [_flatten_buffer(buffer) for buffer in buffers]
 
 
 def _validate_payload(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:

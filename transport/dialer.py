@@ -21,10 +21,11 @@ from pinfold.transport.base import (
     WrongVersion,
     is_endpoint,
 )
+from pinfold.transport.channel import find_cipher
 from pinfold.transport.codec import encode_message
 from pinfold.transport.direct import Pipe, connect_tcp, connect_unix
 from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject, Welcome
-from pinfold.transport.interface import Connections
+from pinfold.transport.interface import Connections, StreamAddress, StreamSource
 from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.local_sockets import describe_own_socket
@@ -428,8 +429,38 @@ class Dialer(Reactor):
             return link.endpoint  # on an outgoing connection, the sender is the endpoint
         return None
 
+    @property
+    def streams(self) -> StreamSource:
+        return self
+
+    def is_connecting(self, node: Peer) -> bool:
+        """Connect to a node if necessary, and return whether the handshake is still under way."""
+        link = (self._links.get(node) or self._open_link(node))[0]
+        if link is None:
+            return False
+        link.last_used_ms = max(link.last_used_ms, self._now_ms)
+        link.is_awaited = link.is_usable and link.state is not LinkState.UP
+        return link.is_awaited
+
+    def find_stream_address(self, node: Peer) -> StreamAddress | None:
+        link = self.find_link(node)
+        return link.streams if link and link.state is LinkState.UP else None
+
     def _on_link_up(self, link: Link, dealer: Dealer, welcome: Welcome, *, is_new: bool) -> None:
-        """A hook for `ClientWire`."""
+        offer = welcome.streams
+        if not is_new and (link.streams is None or link.streams.offer == offer):
+            return
+        link.streams = None
+        self._has_events |= link.is_awaited
+        link.is_awaited = False
+        if offer is None or link.server_name != link.endpoint:  # a proxy is in between
+            return
+        if link.local_socket is not None:
+            link.streams = StreamAddress(link.local_socket, offer)
+        elif offer.port.isdecimal() and (not offer.is_encrypted or find_cipher()):
+            address = strip_public_key(link.endpoint)
+            port = Resolver.current.choose_direct_sockets(address, "", offer.port)[1]
+            link.streams = StreamAddress((dealer.host, int(port) % 2**16), offer) if port else None
 
     def _report_reconnected(self, endpoint: Peer) -> None:
         """Report that a server that was unreachable is reachable again.

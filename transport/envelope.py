@@ -61,6 +61,12 @@ class StreamOffer:
     secret: bytes = field(repr=False)
     port: str = ""
     is_encrypted: bool = False
+    ticket_2: bytes = added_field(b"")
+    """The ticket that selects version 2 of the streams. Release 0.5 neither sends nor uses it."""
+
+    @property
+    def is_version_2(self) -> bool:
+        return bool(self.ticket_2)
 
 
 @define

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from attrs import define
+
 from pinfold.core.ids import Peer
 from pinfold.transport.base import Limits, PolledWire, SharedMappings
 
@@ -12,9 +14,9 @@ if TYPE_CHECKING:
     from socket import socket
 
     from pinfold.client.device import LocalDevice
-    from pinfold.transport.envelope import StreamOffer, Welcome
+    from pinfold.transport.envelope import LocalSocket, StreamOffer, Welcome
     from pinfold.transport.links import Link
-    from pinfold.transport.streams import StreamAddress
+    from pinfold.transport.streams import Handshake
 
 NO_SHARED_MEMORY: Final = SharedMappings()
 
@@ -27,6 +29,20 @@ class Connections(Protocol):
     def find_link(self, endpoint: str) -> Link | None: ...
 
     def disconnect(self, endpoint: str) -> None: ...
+
+
+@define(frozen=True)
+class StreamAddress:
+    """Where a client opens streams: a Unix socket, or a host and a port."""
+
+    socket_address: LocalSocket | tuple[str, int]
+    offer: StreamOffer
+
+    def __str__(self) -> str:
+        if isinstance(self.socket_address, tuple):
+            _, port = self.socket_address
+            return f"port {port}"
+        return "its Unix socket"
 
 
 class StreamSource(Protocol):
@@ -42,9 +58,7 @@ class StreamSource(Protocol):
 class StreamAcceptor(Protocol):
     """Serves the streams that peers open to a server's transport."""
 
-    def accept(
-        self, sock: socket, client: Peer, offer: StreamOffer, nonce: bytes, may_map: bool
-    ) -> None: ...
+    def accept(self, sock: socket, client: Peer, handshake: Handshake, may_map: bool) -> None: ...
 
     def close_revoked(self, is_admitted: Callable[[str], object]) -> None: ...
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from functools import cached_property
+from functools import cached_property, partial
 from hmac import compare_digest
 
 from pinfold.core.errors import PeerError
@@ -19,7 +19,7 @@ from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
 from pinfold.transport.released import Sink, WriteBatchReceiver, allocate_new_buffer_per_block
-from pinfold.transport.streams import NONCE_BYTES, TICKET_BYTES
+from pinfold.transport.streams import NONCE_BYTES, TICKET_BYTES, Challenge
 
 STALL_MS = 2_000
 """A client that stalls mid-write for this long is disconnected if others are waiting for a
@@ -62,24 +62,46 @@ class ServerWire(Listener):
     def _make_stream_offer(self, inbound: InboundLink) -> StreamOffer | None:
         if self._streams is not None and inbound.streams is None:
             secrets = os.urandom(TICKET_BYTES), os.urandom(32)
-            inbound.streams = StreamOffer(*secrets, self._direct_port, self._is_encrypted)
+            inbound.streams = StreamOffer(
+                *secrets, self._direct_port, self._is_encrypted, os.urandom(TICKET_BYTES)
+            )
         return inbound.streams
 
     def _try_accept_stream(self, pipe: Pipe, greeting: bytes) -> bool:
         if self._streams is None or len(greeting) != TICKET_BYTES + NONCE_BYTES:
             return False
         ticket = greeting[:TICKET_BYTES]
-        nonce = greeting[TICKET_BYTES:]
         for inbound in self._inbound.list_links():
-            if inbound.streams and compare_digest(inbound.streams.ticket, ticket):
-                del self._unidentified[pipe.fd]
+            offer = inbound.streams
+            if offer and any(compare_digest(ticket, own) for own in (offer.ticket, offer.ticket_2)):
+                try:
+                    challenge = Challenge(pipe.socket, offer, greeting)
+                except OSError:
+                    return False
+                # A ticket travels in plain text, so the socket stays unidentified until the proof.
                 self._selector.unregister(pipe.fd)
-                sock = pipe.socket
-                client = Peer(inbound.identity)
-                may_map = self._may_map_memory(client, pipe)
-                self._streams.accept(sock, client, inbound.streams, nonce, may_map)
+                self._selector.register(pipe.fd, partial(self._on_proof, inbound, pipe, challenge))
                 return True
         return False
+
+    def _on_proof(self, inbound: InboundLink, pipe: Pipe, challenge: Challenge) -> None:
+        try:
+            if not challenge.try_finish():
+                return
+        except (OSError, BadBytes) as error:
+            if isinstance(error, BadBytes):
+                self.report_problem(inbound.identity, error)
+            self._close_pipe(pipe)
+            return
+        client = Peer(inbound.identity)
+        is_admitted = self._inbound.find_by_routing_id(inbound.routing_id) is inbound
+        if self._streams is None or not is_admitted:
+            self._close_pipe(pipe)  # its key may have been revoked meanwhile
+            return
+        del self._unidentified[pipe.fd]
+        self._selector.unregister(pipe.fd)
+        may_map = self._may_map_memory(client, pipe)
+        self._streams.accept(pipe.socket, client, challenge.handshake, may_map)
 
     def _disconnect_revoked_peers(self) -> None:
         super()._disconnect_revoked_peers()

@@ -11,16 +11,23 @@ The proofs and both keys are derived from the secret and both nonces. Then the c
 
     reads    node: `Response` and its blocks, until every read is answered
     writes   node: `Grant`; client: the granted blocks, then `Done`; until every write is granted
+
+A message follows its length of four bytes. In version 2, which has a ticket of its own, the proofs
+also cover the mode (local, plain or encrypted), and a node sends a length of zero as a keepalive
+while a request waits.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hmac
 import os
 import select
 import socket
-from collections.abc import Callable
+import sys
+import termios
 from contextlib import suppress
+from math import inf
 from threading import Lock
 from time import monotonic
 from typing import Any, Final, TypeVar
@@ -28,19 +35,23 @@ from weakref import WeakSet
 
 from attrs import define
 
-from pinfold.core.plain import PlainError
+from pinfold.core.plain import PlainError, added_field
 from pinfold.core.requests import Blocks, NodeRefused, Read
 from pinfold.packing import Dialect, Packer
 from pinfold.transport.base import LIMITS, BadBytes, Oversize
-from pinfold.transport.channel import Channel
+from pinfold.transport.channel import KEY_BYTES_MAX, Channel
 from pinfold.transport.direct import configure_socket
-from pinfold.transport.envelope import LocalSocket, RunItem, StreamOffer
+from pinfold.transport.envelope import RunItem, StreamOffer
+from pinfold.transport.frames import FramePool
+from pinfold.transport.interface import StreamAddress as StreamAddress
 from pinfold.transport.local_sockets import connect_to_owner
+from pinfold.transport.slab_writes import copy_to_slab
 
 T = TypeVar("T")
 TICKET_BYTES = NONCE_BYTES = 16
 PROOF_BYTES: Final = 32
-BATCH_REQUESTS_MAX: Final = 512
+DONE_BYTES_MAX: Final = 256
+HANDSHAKE_S: Final = LIMITS.handshake_ms / 1_000
 CLIENT_STALL_S = 0.05
 NODE_STALL_S = 1.0
 
@@ -51,6 +62,9 @@ class Batch:
 
     reads: tuple[Read, ...] = ()
     writes: tuple[RunItem, ...] = ()
+    accepts_large_frames: bool = added_field(False)
+    wants_receipt: bool = added_field(False)
+    """Whether a node of version 2 sends `Done` once it has received all writes."""
 
 
 @define
@@ -83,19 +97,69 @@ _PACKERS: Final[dict[type, Packer]] = {
 }
 
 
-@define(frozen=True)
-class StreamAddress:
-    """Where a client opens streams: a Unix socket, or a host and a port."""
+class Handshake:
+    """The secrets of one stream on `sock`, as either end derives them."""
 
-    socket_address: LocalSocket | tuple[str, int]
-    offer: StreamOffer
+    def __init__(
+        self, sock: socket.socket, offer: StreamOffer, greeting: bytes, node_nonce: bytes
+    ) -> None:
+        is_local = sock.family == socket.AF_UNIX
+        self.is_encrypted = offer.is_encrypted and not is_local
+        self.is_version_2 = greeting[:TICKET_BYTES] == offer.ticket_2
+        self._secret = offer.secret
+        self._context = greeting[TICKET_BYTES:] + node_nonce
+        if self.is_version_2:
+            # A relay between a Unix socket and TCP would otherwise get one end's plain text.
+            self._context += bytes([is_local, self.is_encrypted])
+
+    def derive(self, label: bytes) -> bytes:
+        """Return HKDF-Expand with SHA-256 (RFC 5869), for a label and both nonces."""
+        return hmac.digest(self._secret, self._context + label + b"\1", "sha256")
+
+    def check_proof(self, label: bytes, proof: bytes) -> None:
+        if not hmac.compare_digest(proof, self.derive(label)):
+            raise BadBytes("the peer of a stream does not know its secret, or uses another mode")
+
+
+class Challenge:
+    """A node's side of a handshake, on a non-blocking socket. It needs no thread.
+
+    Raises OSError if the connection ends, and `BadBytes` for a wrong proof.
+    """
+
+    def __init__(self, sock: socket.socket, offer: StreamOffer, greeting: bytes) -> None:
+        nonce = os.urandom(NONCE_BYTES)
+        self.handshake = Handshake(sock, offer, greeting, nonce)
+        self._socket = sock
+        self._proof = b""
+        sock.sendall(nonce + self.handshake.derive(b"node proof"), socket.MSG_NOSIGNAL)
+
+    def try_finish(self) -> bool:
+        """Read what has arrived, and return whether the client has proved itself."""
+        try:
+            data = self._socket.recv(PROOF_BYTES - len(self._proof))
+        except BlockingIOError:
+            return False
+        if not data:
+            raise ConnectionResetError("the peer has closed the stream")
+        self._proof += data
+        if len(self._proof) < PROOF_BYTES:
+            return False
+        self.handshake.check_proof(b"client proof", self._proof)
+        return True
 
 
 class Stream(Channel):
     """One end of a stream."""
 
-    def __init__(self, sock: socket.socket, stall_s: float) -> None:
-        super().__init__(sock, stall_s)
+    def __init__(
+        self, sock: socket.socket, stall_s: float, frames: FramePool | None = None
+    ) -> None:
+        super().__init__(sock, stall_s, frames)
+        self.keepalive_s = 0.0
+        """When the last keepalive arrived."""
+        self.message_bytes = 0
+        """The size of the last message that arrived."""
         self.is_local = sock.family == socket.AF_UNIX
         self.slab = -1
         """At a client, the writable descriptor of the node's slab, or -1."""
@@ -107,32 +171,60 @@ class Stream(Channel):
         body = _PACKERS[type(message)].encode(message)
         self.send([len(body).to_bytes(4) + body])
 
+    def send_keepalive(self) -> None:
+        self.send([bytes(4)])
+
     def receive_message(self, kind: type[T]) -> T:
-        size = int.from_bytes(self.receive(4))
+        size = self._receive_size(skips_keepalives=kind in (Response, Grant))
+        if kind is Done and size > DONE_BYTES_MAX:
+            raise BadBytes("a stream's blocks are not followed by their end")
         if size > LIMITS.head_bytes_max:
             raise Oversize(f"a message of {size} bytes on a stream exceeds head_bytes_max")
+        self.message_bytes = size
+        buffer = self._borrow(size, is_optional=True)
         try:
-            message: T = _PACKERS[kind].decode(self.receive(size))
+            self.receive_into([buffer[:size]])
+            message: T = _PACKERS[kind].decode(buffer[:size])
         except PlainError as error:
             raise BadBytes(f"invalid message on a stream: {error}") from None
+        finally:
+            self._frames.give_back(buffer)
         return message
 
+    def _receive_size(self, *, skips_keepalives: bool) -> int:
+        active_s = self.active_s
+        while not (size := int.from_bytes(self.receive(4))) and skips_keepalives:
+            self.keepalive_s = monotonic()
+            self.active_s = active_s  # a request that waits for a hung disk must time out
+            self._stall()
+        return size
+
     def write_to_slab(self, views: list[Any], offset: int) -> int:
-        """Write through the descriptor, so that no writable mapping invites stray pointers."""
         with self._lock:
             if self._is_aborted:
                 raise ConnectionAbortedError("the stream was aborted")
-            count = os.pwritev(self.slab, views, offset)
+            count = copy_to_slab(self.slab, [memoryview(each) for each in views], offset)
         self.active_s = monotonic()
         return count
 
+    def count_unsent_bytes(self) -> int:
+        return int.from_bytes(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+
+    def is_reusable(self) -> bool:
+        return not self.has_input() and self.encrypted_bytes < KEY_BYTES_MAX
+
     def abort(self) -> None:
-        """End the connection from any thread, which wakes the thread that uses it."""
+        """End the connection from any thread, which wakes the thread that uses it.
+
+        During a direct write, only prevent the next one. The writer then closes the stream.
+        """
         self._is_aborted = True
-        with self._lock, suppress(OSError):
-            self.socket.shutdown(socket.SHUT_RDWR)
+        if not self._lock.locked():
+            with self._lock, suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
+        self.on_stall = None  # its owner refers to this stream
         with self._lock:
             slab, self.slab = self.slab, -1
             if slab >= 0:
@@ -140,48 +232,40 @@ class Stream(Channel):
             self.socket.close()
 
     def authenticate_to_node(self, offer: StreamOffer) -> None:
-        nonce = os.urandom(NONCE_BYTES)
-        self.send([(TICKET_BYTES + NONCE_BYTES).to_bytes(4) + offer.ticket + nonce])
-        derive = _make_derivation(offer, nonce, bytes(self.receive(NONCE_BYTES)))
-        self._check_proof(derive(b"node proof"))
-        self.send([derive(b"client proof")])
+        self.deadline_s = monotonic() + HANDSHAKE_S
+        greeting = (offer.ticket_2 or offer.ticket) + os.urandom(NONCE_BYTES)
+        self.send([len(greeting).to_bytes(4) + greeting])
+        response = bytes(self.receive(NONCE_BYTES + PROOF_BYTES))
+        handshake = Handshake(self.socket, offer, greeting, response[:NONCE_BYTES])
+        handshake.check_proof(b"node proof", response[NONCE_BYTES:])
+        self.send([handshake.derive(b"client proof")])
         if self.is_local:
             self._receive_slab()
-        elif offer.is_encrypted:
-            self.start_encrypting(derive(b"client key"), derive(b"node key"))
+        elif handshake.is_encrypted:
+            self.start_encrypting(handshake.derive(b"client key"), handshake.derive(b"node key"))
+        self.deadline_s = inf
 
     def _receive_slab(self) -> None:
         while not self._wait_for(select.POLLIN, CLIENT_STALL_S):
-            self.on_stall()
+            self._stall()
         for descriptor in socket.recv_fds(self.socket, 1, 1)[1]:
             os.set_inheritable(descriptor, False)
             self.slab = descriptor
         self.send([bytes([self.slab >= 0])])
 
-    def authenticate_client(self, offer: StreamOffer, client_nonce: bytes, slab: int) -> bool:
-        """Complete the handshake, and return whether the client got `slab` (-1 for none)."""
-        nonce = os.urandom(NONCE_BYTES)
-        derive = _make_derivation(offer, client_nonce, nonce)
-        self.send([nonce, derive(b"node proof")])
-        self._check_proof(derive(b"client proof"))
+    def welcome_client(self, handshake: Handshake, slab: int) -> bool:
+        """Continue after a `Challenge`. Return whether the client got `slab` (-1 for none)."""
         if self.is_local:
             socket.send_fds(self.socket, [b"\0"], [slab] if slab >= 0 else [])
             return bool(self.receive(1)[0]) and slab >= 0
-        if offer.is_encrypted:
-            self.start_encrypting(derive(b"node key"), derive(b"client key"))
+        if handshake.is_encrypted:
+            self.start_encrypting(handshake.derive(b"node key"), handshake.derive(b"client key"))
         return False
 
-    def _check_proof(self, expected: bytes) -> None:
-        if not hmac.compare_digest(self.receive(PROOF_BYTES), expected):
-            raise BadBytes("the peer of a stream does not know its secret")
 
-
-def _make_derivation(offer: StreamOffer, client: bytes, node: bytes) -> Callable[[bytes], bytes]:
-    """Return HKDF-Expand with SHA-256 (RFC 5869), for a label and both nonces."""
-    return lambda label: hmac.digest(offer.secret, client + node + label + b"\1", "sha256")
-
-
-def connect_stream(address: StreamAddress, timeout_s: float) -> Stream:
+def connect_stream(
+    address: StreamAddress, timeout_s: float, frames: FramePool | None = None
+) -> Stream:
     """Return a stream that is connected, but not yet authenticated. Raises OSError."""
     target = address.socket_address
     if isinstance(target, tuple):
@@ -195,7 +279,7 @@ def connect_stream(address: StreamAddress, timeout_s: float) -> Stream:
         else:
             connect_to_owner(sock, target)
         configure_socket(sock)
-        return Stream(sock, CLIENT_STALL_S)
+        return Stream(sock, CLIENT_STALL_S, frames)
     except OSError:
         sock.close()
         raise

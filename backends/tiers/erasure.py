@@ -7,7 +7,7 @@ demotions have left, so it erases all freed space at once.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from threading import Lock, Thread
 from time import sleep
 from typing import Any, Final
@@ -17,39 +17,72 @@ from pinfold.core.ids import SLOT_BYTES, Runs
 
 WINDOW_SLOTS: Final = 1_024
 """The most slots that are zeroed while writers wait."""
+_CLEAN: Final = b"\0"
+_STALE: Final = b"\1"
+_OVERDUE: Final = b"\2"
+"""Stale, and skipped by an erasure because of an open write."""
+ByteRanges = Iterable[tuple[int, int]]
 
 
 class StaleSlots:
-    """The slots of a slab that may hold freed bytes."""
+    """The slots of a slab that may hold freed bytes. A slot is stale until it has been written."""
 
     def __init__(self, slots: int) -> None:
         self._flags = bytearray(slots)
+        self._protected: dict[Hashable, list[range]] = {}
         self._lock = Lock()
 
     def mark(self, runs: Runs) -> None:
         with self._lock:
             for first, count in runs:
-                self._flags[first : first + count] = b"\1" * count
+                span = slice(first, first + count)
+                self._flags[span] = self._flags[span].replace(_CLEAN, _STALE)
 
-    def begin_write(self, pieces: Iterable[tuple[int, int]]) -> None:
-        """Protect byte ranges from erasure, before they are written."""
+    def protect(self, writer: Hashable, pieces: ByteRanges) -> None:
+        """Keep erasures away from byte ranges, until `unprotect`."""
         with self._lock:
-            for start, end in pieces:
-                first = start // SLOT_BYTES
-                stop = -(-end // SLOT_BYTES)
-                self._flags[first:stop] = bytes(stop - first)
+            self._protected.setdefault(writer, []).extend(_list_slots(pieces))
 
-    def erase(self, zero: Callable[[int, int], None]) -> None:
-        """Call `zero` with the start and end of each stale byte range."""
-        first = 0
-        while (first := self._flags.find(1, first)) >= 0:
-            with self._lock:
-                for run in re.finditer(b"\1+", self._flags[first : first + WINDOW_SLOTS]):
-                    start, stop = first + run.start(), first + run.end()
-                    zero(start * SLOT_BYTES, stop * SLOT_BYTES)
-                    self._flags[start:stop] = bytes(stop - start)
-            first += WINDOW_SLOTS
-            sleep(1e-4)  # locks are not fair
+    def unprotect(self, writer: Hashable) -> None:
+        with self._lock:
+            self._protected.pop(writer, None)
+
+    def mark_written(self, pieces: ByteRanges) -> None:
+        with self._lock:
+            for slots in _list_slots(pieces):
+                self._flags[slots.start : slots.stop] = _CLEAN * len(slots)
+
+    def erase(self, zero: Callable[[int, int], None], *, only_skipped: bool = False) -> bool:
+        """Call `zero` with each stale byte range, and return False if some are protected."""
+        is_complete = True
+        flags = [_OVERDUE] if only_skipped else [_OVERDUE, _STALE]
+        for flag in flags:
+            first = 0
+            while (first := self._flags.find(flag, first)) >= 0:
+                with self._lock:
+                    is_complete &= self._erase_window(first, flag, zero)
+                first += WINDOW_SLOTS
+                sleep(1e-4)  # locks are not fair
+        return is_complete
+
+    def _erase_window(self, first: int, flag: bytes, zero: Callable[[int, int], None]) -> bool:
+        window = slice(first, first + WINDOW_SLOTS)
+        self._flags[window] = self._flags[window].replace(flag, _OVERDUE)
+        erasable = self._flags[window]
+        for ranges in self._protected.values():
+            for slots in ranges:
+                span = slice(max(0, slots.start - first), max(0, slots.stop - first))
+                erasable[span] = _CLEAN * len(erasable[span])
+        for run in re.finditer(_OVERDUE + b"+", erasable):
+            start = first + run.start()
+            stop = first + run.end()
+            zero(start * SLOT_BYTES, stop * SLOT_BYTES)
+            self._flags[start:stop] = _CLEAN * (stop - start)
+        return _OVERDUE not in self._flags[window]
+
+
+def _list_slots(pieces: ByteRanges) -> list[range]:
+    return [range(start // SLOT_BYTES, -(-end // SLOT_BYTES)) for start, end in pieces]
 
 
 class Eraser:

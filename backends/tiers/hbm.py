@@ -275,7 +275,7 @@ class HbmTier(VolatileTier):
         self._check_instance(instance, spec)
         stored = self._get_or_create_instance(instance, spec)
         block_pieces = self._block_pieces[instance.copy, instance.slots]
-        self._stale.begin_write([piece for block in blocks for piece in block_pieces[block]])
+        self._stale.mark_written([piece for block in blocks for piece in block_pieces[block]])
         with self._upload.lock, self._run_on_stream(self._upload):
             for block, buffer in zip(blocks, data, strict=True):
                 for source, piece in split_bytes_by_tensor_sizes(
@@ -349,7 +349,7 @@ class HbmTier(VolatileTier):
 
     def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         offset = 0
-        self._stale.begin_write(self._block_pieces[instance.copy, instance.slots][block])
+        self._stale.mark_written(self._block_pieces[instance.copy, instance.slots][block])
         with self._upload.lock:
             for part in _split_to_fit_staging_buffer(
                 self._block_pieces[instance.copy, instance.slots][block]

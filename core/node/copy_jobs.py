@@ -375,7 +375,8 @@ def on_fetched_blocks(ctx: StepContext, event: Blocks) -> None:
         return
     blocks = tuple([event.blocks[index] for index in fresh])
     checksums = tuple([event.checksums[index] for index in fresh])
-    data = tuple([event.data[index] for index in fresh]) if event.data else ()
+    # The payload's type tells the tier whether the blocks are already in their slots.
+    data = type(event.data)([event.data[index] for index in fresh]) if event.data else ()
     instance = copy.places[0].instance
     op_id = ctx.begin_storage_op(
         OpKind.STORE,

@@ -14,12 +14,11 @@ from pinfold.loops.future import CallFuture
 class Caller:
     """The origin of calls that were submitted together.
 
-    While `is_waiting`, its thread runs the `StreamJob` that the loop puts into `jobs`.
+    While `is_waiting`, its thread runs the job that the loop puts into `jobs`.
     """
 
     def __init__(self, *, is_waiting: bool = False) -> None:
         self.is_waiting = is_waiting
-        self.is_busy = False
         self.calls: Sequence[CallFuture] = ()
         """The calls that its thread blocks on, known even if their submission is interrupted."""
         self.jobs: SimpleQueue[Any] = SimpleQueue()
@@ -31,7 +30,7 @@ class Caller:
             for call in reversed(calls):  # calls tend to end in order, so this waits once
                 if call.notify_when_done(jobs):
                     for job in iter(lambda: jobs.get(timeout=timeout_s), None):
-                        job.run(in_caller=True)
+                        job.run()
 
 
 WAITING_CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)

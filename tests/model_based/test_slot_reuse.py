@@ -2,10 +2,10 @@
 
 A failure lists the steps of its interleaving. `pytest -s` prints the number of states.
 
-Its 18 configurations have about 3,400 states in all. Each has three slots, one change of owner, and
+Its 23 configurations have about 4,400 states in all. Each has three slots, one change of owner, and
 up to four actors: writers that stall, close or resume late, two stream readers, a shared-memory
-reader, a free, a timeout, a revocation or an erasure. Threads switch at requests, loop iterations,
-loans, the eraser's lock and each block that a stream moves, not at every statement.
+reader, a move, a free, a timeout, a revocation or an erasure. Threads switch at requests, loop
+iterations, loans, the eraser's lock and each block that a stream moves, not at every statement.
 """
 
 import os
@@ -14,12 +14,15 @@ from functools import partial
 import pytest
 
 from tests.model_based.slots.actors import (
+    answer_fetch_with_message,
+    await_seal,
     erase,
     free,
     read,
     read_shared_memory,
     resend_as_message,
     revoke,
+    serve_fetch,
     take_over,
     time_out,
     write,
@@ -56,9 +59,21 @@ def reserved_again(world):
     world.reserve("next")
 
 
+def fetching(world):
+    world.inbox.append(make_write("bystander"))
+    world.fetch("old")
+
+
+def fetching_again(world):
+    freed(world)
+    world.run_loop_once()
+    world.fetch("next")
+
+
 direct = partial(write, path="direct")
 plain = partial(write, path="plain")
 erase_at_once = partial(erase, is_preempted=False)
+resend_with_same_token = partial(resend_as_message, token="")
 free_next = partial(free, name="next")
 
 # Each world has its initial state, its actors, and outcomes that some interleaving must reach.
@@ -87,6 +102,31 @@ WORLDS = {
         reserved,
         [partial(direct, content="late", faults=("close",)), plain, resend_as_message],
         {"old sealed"},
+    ),
+    "resend_after_a_silent_break": (
+        reserved,
+        [
+            partial(plain, resumes=lambda world: "old" in world.sealed),
+            resend_with_same_token,
+            await_seal,
+        ],
+        {"old sealed"},
+    ),
+    "encrypted_writer": (
+        reserved,
+        [partial(write, path="encrypted"), free, take_over],
+        {"old sealed", "next sealed"},
+    ),
+    "move": (fetching, [serve_fetch, free, take_over], {"old sealed", "next sealed"}),
+    "broken_move": (
+        fetching,
+        [partial(serve_fetch, faults=("close", "send zeros")), answer_fetch_with_message],
+        {"old sealed", "fell back"},
+    ),
+    "erasure_and_move": (
+        fetching_again,
+        [erase, partial(serve_fetch, name="next", faults=("close",))],
+        {"erased", "next sealed"},
     ),
     "two_readers": (
         stored,

@@ -82,15 +82,13 @@ def test_cancelled_put_waits_for_a_slow_sender(cluster, monkeypatch):
         def __init__(self, lock):
             self.lock = lock
             self.locked = lock.locked
+            self.release = lock.release
 
-        def __enter__(self):
+        def acquire(self, timeout):
             is_awaited.set()
-            self.lock.acquire()
+            return self.lock.acquire(timeout=timeout)
 
-        def __exit__(self, *_):
-            self.lock.release()
-
-    def hold_view_until_awaited(job, _stream):
+    def hold_view_until_awaited(job, *_):
         job._buffers_in_use = WatchedLock(job._buffers_in_use)
         with memoryview(block):
             is_sending.set()

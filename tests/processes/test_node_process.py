@@ -60,7 +60,7 @@ class NullPorts:
     def poll(self, *_: object) -> tuple[()]:
         return ()
 
-    unreachable = take_problems = submit = offer_streams = poll
+    unreachable = take_problems = submit = wake = offer_streams = poll
 
 
 @contextmanager

@@ -48,6 +48,9 @@ class RecordingWire(list[tuple[str, Any]]):
     def offer_streams(self, streams):
         pass
 
+    def wake(self):
+        pass
+
     def unsent_bytes(self):
         return {}
 

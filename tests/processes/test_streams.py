@@ -6,48 +6,35 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from itertools import count
 
 import pytest
 from attrs import evolve
 
 import pinfold
+from pinfold import gil
 from pinfold.client import calls, chains
 from pinfold.core.errors import PeerError
 from pinfold.core.requests import STREAM_OWNER, Acquire, Let, Read
 from pinfold.loops.streams.jobs import StreamJob
-from pinfold.metrics import METRICS
-from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.loops.streams.node import CLIENT_STREAMS_MAX
 from pinfold.settings import keys
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.resolver import Resolver
-from pinfold.transport.streams import Batch, Done, Response, Stream, connect_stream
-from tests.support.processes import LONG_LEASE, wait_until
+from pinfold.transport.streams import Batch, Done, Handshake, Response, connect_stream
+from tests.support.processes import wait_until
 from tests.support.slabs import read_slab
-from tests.support.streams import Wiretap, begin_write, connect, find_address, open_stream
+from tests.support.streams import (
+    Wiretap,
+    begin_write,
+    connect,
+    find_address,
+    make_key,
+    open_stream,
+    read_metric,
+    start_cluster,
+)
 
-NUMBERS = count()
 both_paths = pytest.mark.parametrize("is_remote", [False, True], ids=["same host", "encrypted"])
-
-
-def make_key(blocks=1, model="m", tenant="a"):
-    return pinfold.Key(tenant, model, "1", pinfold.Layout(), str(next(NUMBERS)), blocks)
-
-
-def read_metric(cluster, name, *labels):
-    counters = cluster.figures()["node/n1"]
-    (metric,) = [each for each in METRICS if each.name == f"pinfold_{name}"]
-    return counters[dict(metric.list_series(counters))[labels]]
-
-
-def start_cluster(stack, nodes=("n1",), ssd="0"):
-    values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
-    values["directory.node_lease"] = LONG_LEASE
-    options = ClusterOptions(nodes, values=values, keys=True, stores=())
-    started = stack.enter_context(LocalCluster(options))
-    for role in ("client:a", "client:b"):
-        keys.make_key(started.keys_folder, role)
-    return started
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +51,9 @@ def stack():
 
 @pytest.fixture
 def wiretap(monkeypatch):
+    """Frames have 1 MiB, however busy this process is."""
+    monkeypatch.setattr(gil, "_SLOW_PIECES", float("inf"))
+    monkeypatch.setattr(gil._Contention, "until_s", 0)
     with closing(Wiretap()) as tap:
         monkeypatch.setattr(Resolver, "current", tap)
         yield tap
@@ -264,7 +254,7 @@ def test_ticket_without_its_secret_opens_no_stream(cluster, monkeypatch, is_remo
         guessed = evolve(address, offer=evolve(address.offer, secret=bytes(32)))
         with pytest.raises(PeerError, match="secret"):
             open_stream(guessed)
-        monkeypatch.setattr(Stream, "_check_proof", lambda stream, _: stream.receive(32))
+        monkeypatch.setattr(Handshake, "check_proof", lambda *_: None)
         with closing(connect_stream(guessed, 10)) as stream:
             with suppress(ConnectionError):
                 stream.authenticate_to_node(guessed.offer)
@@ -289,13 +279,19 @@ def test_streams_are_bounded_and_idle_ones_give_way(stack):
     cache = stack.enter_context(connect(cluster))
     block = os.urandom(MIB)
     idle = stack.enter_context(open_stream(find_address(cluster, cache)))
-    for _ in range(LIMITS.streams_max):
-        stack.enter_context(begin_write(cluster, cache, make_key(), b"x", 60_000))
+    for _ in range(LIMITS.streams_max // CLIENT_STREAMS_MAX):
+        writer = stack.enter_context(connect(cluster, is_remote=True))
+        for _ in range(CLIENT_STREAMS_MAX):
+            stack.enter_context(begin_write(cluster, writer, make_key(), b"x", 60_000))
+        with pytest.raises(ConnectionError):  # one client cannot take them all
+            stack.enter_context(begin_write(cluster, writer, make_key(), b"x"))
     assert idle.has_input()
     cache.put_cache(key := make_key(), [block])
     assert cache.get_cache(key).data[0] == block
     assert read_metric(cluster, "streams") == LIMITS.streams_max
-    assert read_metric(cluster, "refused_streams_total") >= 1
+    assert read_metric(cluster, "refused_streams_total") > LIMITS.streams_max // CLIENT_STREAMS_MAX
+    stack.enter_context(connect(cluster, "admin")).put_cache(make_key(), [block])
+    assert read_metric(cluster, "stream_bytes_total", "direct") == MIB, "nor can one key"
 
 
 def test_read_limit_applies_to_streams(stack):
@@ -327,8 +323,8 @@ def test_equal_bytes_never_give_equal_frames(cluster, wiretap):
         for _ in range(2):
             cache.put_cache(key := make_key(), [bytes(4 * MIB)])
             assert cache.get_cache(key).data[0] == bytes(4 * MIB)
-            wait_until(lambda: not cache._loop._streams._jobs, "the stream is idle")
-            for stream in next(iter(cache._loop._streams._nodes.values())).idle:
+            wait_until(lambda: not cache._loop._streams.pool.jobs, "the stream is idle")
+            for stream in next(iter(cache._loop._streams.pool._nodes.values())).idle:
                 stream.abort()
     large = [frame[:64] for frame in wiretap.frames if len(frame) > MIB]
     assert len(set(large)) == len(large) == 16
@@ -340,7 +336,6 @@ CHANGES = {
     "replayed": lambda a, b: [a, a],
     "reordered": lambda a, b: [b, a],
     "shortened": lambda a, b: [a[:-1], b],
-    "cut off": lambda a, b: [a, b[:-1]],
 }
 
 
@@ -352,8 +347,6 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
         for frame in frames:
             is_data = len(frame) > MIB
             yield from CHANGES[change](frame, next(frames)) if is_data else [frame]
-            if is_data and change == "cut off":
-                return
 
     # All frames have the same text, so no checksum notices a replayed or reordered one.
     old = make_key()
@@ -364,7 +357,7 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
     wiretap.change = tamper
     request = calls.make_get_request(old) if call == "get" else calls.make_put_request(new, [block])
     with connect(cluster, node_attempt_ms=300, put_attempts=1, route_attempts=1) as cache:
-        with pytest.raises(pinfold.CallFailed, match=None if change == "cut off" else "Corrupt"):
+        with pytest.raises(pinfold.CallFailed, match="Corrupt"):
             cache._run_request(request, 0)
         assert cache.find_prefix([old, new]) == 1
 

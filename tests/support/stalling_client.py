@@ -4,6 +4,7 @@ Arguments: endpoint, key file, `put` or `get`, `local` or `encrypted`, and the c
 After it resumes, it prints the outcome of its call and uses its connection again.
 """
 
+import ctypes
 import os
 import signal
 import sys
@@ -11,6 +12,7 @@ from itertools import count
 
 import pinfold
 from pinfold.client import shared_memory
+from pinfold.loops.streams import jobs
 from pinfold.transport.base import MIB
 from pinfold.transport.channel import Channel
 from pinfold.transport.resolver import Resolver
@@ -40,8 +42,8 @@ def stop_before_call(owner, name, number):
 
 def put(cache, key, is_local):
     if is_local:
-        os.pwritev = lambda file, views, offset: os.pwrite(file, views[0][:MIB], offset)
-    stop_before_call(*((os, "pwritev") if is_local else (Channel, "_send_frame")), 4)
+        jobs.SLAB_PIECE_BYTES = MIB
+    stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
     cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
 
 

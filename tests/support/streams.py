@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import closing, contextmanager, suppress
+from itertools import count
 from threading import Thread
 
 import pinfold
@@ -9,10 +10,36 @@ from benchmarks.clusters import RemoteClientWire
 from pinfold.client import calls
 from pinfold.core.client.calls import BeginGroup
 from pinfold.core.requests import Write
+from pinfold.metrics import METRICS
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.settings import keys
 from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, connect_stream
+from tests.support.processes import LONG_LEASE
+
+NUMBERS = count()
+
+
+def make_key(blocks=1, model="m", tenant="a"):
+    return pinfold.Key(tenant, model, "1", pinfold.Layout(), str(next(NUMBERS)), blocks)
+
+
+def read_metric(cluster, name, *labels):
+    counters = cluster.figures()["node/n1"]
+    (metric,) = [each for each in METRICS if each.name == f"pinfold_{name}"]
+    return counters[dict(metric.list_series(counters))[labels]]
+
+
+def start_cluster(stack, nodes=("n1",), ssd="0"):
+    values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
+    values["directory.node_lease"] = LONG_LEASE
+    options = ClusterOptions(nodes, values=values, keys=True, stores=())
+    started = stack.enter_context(LocalCluster(options))
+    for role in ("client:a", "client:b"):
+        keys.make_key(started.keys_folder, role)
+    return started
 
 
 def connect(cluster, role="client:a", *, is_remote=False, **config):
@@ -96,3 +123,40 @@ class Wiretap(Resolver):
             frame = head + source.recv(int.from_bytes(head) + 16, socket.MSG_WAITALL)
             self.frames.append(frame)
             yield frame
+
+
+class Middlebox(Wiretap):
+    """A proxy that breaks streams. It tells the node nothing, like a NAT that has lost an entry."""
+
+    def __init__(self):
+        self.fault = ""
+        self.broken = 0
+        self._sockets = []
+        super().__init__()
+
+    def break_streams(self, fault, after_bytes):
+        """From now on, "reset" or "silence" each stream after this many more bytes."""
+        self._after_bytes = after_bytes
+        self.fault = fault
+
+    def close(self):
+        super().close()
+        for each in self._sockets:
+            with suppress(OSError), each:
+                each.shutdown(socket.SHUT_RDWR)
+
+    def _forward(self, source, target, handshake):
+        self._sockets.append(source)
+        client = source if handshake == self.HANDSHAKES[0] else target
+        passed = 0
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                passed += len(data) if self.fault else 0
+                if self.fault and passed > self._after_bytes:
+                    self.broken += 1
+                    if self.fault == "reset":
+                        client.shutdown(socket.SHUT_RDWR)
+                    while source.recv(1 << 16):
+                        pass
+                    return
+                target.sendall(data)

@@ -2,7 +2,8 @@
 
 `transport/streams.py` has the format.
 
-- At a client, `client` forms jobs from the state machine's requests, and `jobs` runs one.
-- At a node, `node` passes requests to the loop, `threads` serves one stream, and `slots` guards
-  the memory into which a stream writes.
+- The side that opens a stream: `client` forms jobs from a client's requests, and `fetches` from a
+  node's. `transfers` defines a job, `jobs` runs one on a socket, and `pool` handles failures.
+- The side that serves it: `node` passes requests to the loop, `threads` serves one stream, and
+  `slots` guards the memory into which a stream writes.
 """

@@ -7,70 +7,34 @@ and otherwise in a worker thread. Everything in this module runs in the loop's t
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from itertools import takewhile
-from time import monotonic
 from typing import Any, Final
-
-from attrs import define, field
 
 from pinfold.core.client import Client
 from pinfold.core.client.calls import CallId, StreamReport
 from pinfold.core.client.state import Exchange
-from pinfold.core.errors import PeerError, Refusal
-from pinfold.core.events import PeerUnreachable
+from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer
-from pinfold.core.requests import Blocks, Read, Write
+from pinfold.core.requests import Blocks, NodeRefused, Read, Write
+from pinfold.loops.broken_links import Ping
 from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempts
-from pinfold.loops.streams.jobs import StreamJob, Transfer
-from pinfold.transport.base import PolledWire
-from pinfold.transport.channel import KEY_BYTES_MAX, BadFrame
-from pinfold.transport.codec import flatten_buffers
-from pinfold.transport.direct import is_host_unresponsive
+from pinfold.loops.streams.pool import StreamPool
+from pinfold.loops.streams.transfers import Ending, Job, JobState, Outcome, Transfer, Workers
+from pinfold.transport.base import BATCH_REQUESTS_MAX, PolledWire
+from pinfold.transport.buffers import flatten_buffers
 from pinfold.transport.interface import StreamSource
-from pinfold.transport.streams import BATCH_REQUESTS_MAX, Stream, StreamAddress
 
 JOBS_PER_NODE_MAX: Final = 16
-WORKERS_MAX: Final = 256
-MAINTENANCE_S: Final = 0.05
-RETRY_S_MAX: Final = 60
-"""The longest time for which a node gets messages, after its streams could not be opened."""
-LOG: Final = logging.getLogger(__name__)
-NO_STREAMS: Final = (
-    "pinfold: no stream to %s (%s), so transfers are slower: check that the firewall allows the "
-    "node's ephemeral port"
-)
-
-
-@define(eq=False)
-class _NodeStreams:
-    address: StreamAddress
-    idle: list[Stream] = field(factory=list)
-    retry_s: float = 0
-    pause_s: int = 1
-
-    def take_idle_stream(self) -> Stream | None:
-        while self.idle:
-            stream = self.idle.pop()
-            if not stream.has_input() and stream.encrypted_bytes < KEY_BYTES_MAX:
-                return stream
-            stream.close()
-        return None
-
-    def close_idle_streams(self) -> None:
-        while self.idle:
-            self.idle.pop().close()
 
 
 class ClientStreams:
     """The streams of one client loop.
 
-    `fail` ends the calls that wait for a request.
+    `fail` ends the calls that wait for a request, and `resend` repeats one as its timer would.
     """
 
     def __init__(
@@ -78,21 +42,30 @@ class ClientStreams:
         machine: Client,
         wire: PolledWire,
         source: StreamSource,
-        fail: Callable[[Any, Refusal], None],
+        workers: Workers,
+        clock_ms: Callable[[], int],
+        fail: Callable[[Transfer, Refusal], None],
+        resend: Callable[[Peer, Any], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._machine = machine
         self._wire = wire
         self._source = source
         self._fail = fail
+        self._resend = resend
         self._transfers: dict[str, Transfer] = {}
         self._queued: list[Transfer] = []
-        self._jobs: dict[StreamJob, list[str]] = {}
-        """The unfinished jobs, with the tokens of their transfers."""
-        self._in_callers: set[StreamJob] = set()
-        self._nodes: dict[Peer, _NodeStreams] = {}
         self._attempts = ReadAttempts()
-        self._workers = ThreadPoolExecutor(WORKERS_MAX, "pinfold-stream")
-        self._maintenance_s = 0.0
+        self._clock_ms = clock_ms
+        self._stall_ms = machine.config.node_attempt_ms // 4
+        ping = Ping(machine.config.client).encode()
+        self.pool = StreamPool(
+            source, workers, clock_ms, lambda node: wire.send(node, ping), warn, self._stall_ms
+        )
+
+    @property
+    def next_wakeup_ms(self) -> int | None:
+        return self.pool.next_check_ms if self.pool.jobs else None
 
     def send(self, exchange: Exchange, message: Read | Write, caller: Caller | None) -> None:
         """Queue a request for `start_jobs`. A resend of one that is under way has no effect."""
@@ -109,7 +82,7 @@ class ClientStreams:
             size = route.size_bytes * len(message.blocks) // max(1, route.blocks)
         if 0 < size <= self._source.limits.frame_bytes_max and _is_serializable(message):
             transfer = self._transfers[exchange.token] = Transfer(
-                exchange.token, exchange.target, exchange.owner, message, size, caller, attempt
+                exchange.token, exchange.target, message, size, attempt, exchange.owner, caller
             )
             self._queued.append(transfer)
         else:
@@ -121,128 +94,110 @@ class ClientStreams:
             lanes[transfer.node, transfer.caller].append(transfer)
         self._queued = []
         for (name, caller), transfers in lanes.items():
-            callers = [job.caller for job in self._jobs if job.node == name]
+            callers = [job.caller for job in self.pool.jobs if job.node == name]
             is_small = sum([each.size for each in transfers]) <= self._source.limits.parcel_bytes
             if caller in callers or (not is_small and self._source.is_connecting(name)):
                 self._queued += transfers
-            elif is_small or (node := self._find_node(name)) is None or monotonic() < node.retry_s:
+            elif is_small or not self.pool.is_usable(name):
                 self._send_as_messages(transfers)
             elif len(callers) >= JOBS_PER_NODE_MAX:
                 self._queued += transfers
             else:
-                self._queued += transfers[self._start_job(node, transfers) :]
+                self._start_job(transfers)
 
     def _send_as_messages(self, transfers: list[Transfer]) -> None:
         for transfer in transfers:
             del self._transfers[transfer.token]
             self._wire.send(transfer.node, transfer.message)
 
-    def _find_node(self, name: Peer) -> _NodeStreams | None:
-        """Return a node's streams, or None if it offers none. Each handshake starts afresh."""
-        address = self._source.find_stream_address(name)
-        node = self._nodes.get(name)
-        if node is not None and node.address is not address:
-            self._nodes.pop(name).close_idle_streams()
-        if address is not None and name not in self._nodes:
-            self._nodes[name] = _NodeStreams(address)
-        return self._nodes.get(name)
-
-    def _start_job(self, node: _NodeStreams, queued: list[Transfer]) -> int:
-        """Start a job for the first transfers, and return their number."""
+    def _start_job(self, queued: list[Transfer]) -> None:
+        """Start a job for the first transfers, and queue the others again."""
         kind = type(queued[0].message)
         batch = [*takewhile(lambda each: type(each.message) is kind, queued[:BATCH_REQUESTS_MAX])]
-        job = StreamJob(batch, node.address, node.take_idle_stream(), self._wire.wake)
-        self._jobs[job] = [transfer.token for transfer in batch]
+        job = self.pool.start(batch)
         for transfer in batch:
             transfer.job = job
-        # A caller does not connect, because that cannot be interrupted at its deadline.
-        if job.is_open and job.caller and job.caller.is_waiting and not job.caller.is_busy:
-            job.caller.is_busy = True
-            self._in_callers.add(job)
-            job.caller.jobs.put(job)
-            return len(batch)
-        try:
-            self._workers.submit(job.run)
-        except RuntimeError:  # no thread is available, or the interpreter is exiting
-            job.cancel()
-            job.is_finished, node.retry_s = True, monotonic() + node.pause_s
-            self._wire.wake()
-        return len(batch)
+        self._queued += queued[len(batch) :]
 
-    def take_events(self) -> list[Any]:
+    def take_events(self) -> list[Blocks | NodeRefused | StreamReport]:
         """Return the responses and reports for the state machine."""
-        events = self._run_maintenance() if monotonic() >= self._maintenance_s else []
-        for job in list(self._jobs):
-            # An interrupted caller may never take its job.
-            is_left = job in self._in_callers and job.caller and not job.caller.is_waiting
-            is_finished = job.is_finished or is_left
-            answered = job.answered[:]
-            del job.answered[: len(answered)]
-            for transfer in answered:
-                if self._transfers.pop(transfer.token, None) and transfer.answer:
-                    events.append(transfer.answer)
-            if is_finished:
-                events += self._finish_job(job)
+        events: list[Blocks | NodeRefused | StreamReport] = []
+        if self._clock_ms() >= self.pool.next_check_ms:
+            self.pool.check()
+            self._stop_unwanted_jobs()
+            events += self._report_progress()
+        for job in list(self.pool.jobs):
+            outcome = self.pool.try_finish(job)  # first, or a last answer could be missed
+            while job.answered:
+                transfer = job.answered.popleft()
+                if self._transfers.get(transfer.token) is transfer:
+                    del self._transfers[transfer.token]
+                    if transfer.answer is not None:
+                        events.append(transfer.answer)
+            if outcome is not None:
+                events += self._on_job_finished(job, outcome)
         return events
 
-    def _finish_job(self, job: StreamJob) -> list[Any]:
-        transfers = map(self._transfers.get, self._jobs.pop(job))
+    def _on_job_finished(self, job: Job, outcome: Outcome) -> list[StreamReport]:
+        transfers = map(self._transfers.get, job.tokens)
         unanswered = [each for each in transfers if each and each.job is job]
-        job.transfers, node = [], self._find_node(job.node)
-        if job in self._in_callers and job.caller:
-            self._in_callers.remove(job)
-            job.caller.is_busy = False
-        if job.stream is not None:
-            if node and node.address is job.address and job.is_complete and not job.is_aborted:
-                node.idle.append(job.stream)
-            else:
-                job.stream.close()
-        if job.error is not None and not isinstance(job.error, OSError | PeerError):
-            raise job.error
-        if job.is_cancelled or not job.is_open or not (job.is_complete or job.error):
+        is_usable = self.pool.is_usable(job.node)
+        if job.holds_buffers:
+            self._fail_transfers(unanswered, Refusal("Cancelled", "the connection is closing"))
+        elif outcome.ending is Ending.TAMPERED:
+            self._fail_transfers(
+                unanswered, Refusal("Corrupt", f"{outcome.error}, from {job.node}")
+            )
+        elif outcome.ending is Ending.BROKEN:
+            self._send_as_messages(unanswered + self._recover_sent_writes(job))
+            return [StreamReport(job.node, is_usable, self._list_waiting_tokens(job))]
+        else:
             for transfer in unanswered:
                 transfer.job = None
             self._queued[:0] = unanswered
-            if node and job.error and not job.is_cancelled and monotonic() >= node.retry_s:
-                node.retry_s = monotonic() + node.pause_s
-                node.pause_s = min(2 * node.pause_s, RETRY_S_MAX)
-                if node.pause_s == 4:  # the first failure is usually the node's exit
-                    LOG.warning(NO_STREAMS, job.node, job.error)
-                return [StreamReport(job.node, is_open=False)]
-            return []
-        for transfer in unanswered:
-            self._transfers.pop(transfer.token, None)
-            if isinstance(job.error, BadFrame):
-                self._fail(transfer, Refusal("Corrupt", f"{job.error}, from {job.node}"))
-        if job.error is not None:
-            return [PeerUnreachable(job.node)]
-        if node is None or monotonic() < node.retry_s or job.node in self._machine.state.streamed:
-            return []
-        node.pause_s = 1
-        return [StreamReport(job.node)]
+        is_open = is_usable and outcome.ending is Ending.COMPLETED
+        if is_open and job.node not in self._machine.state.streamed:
+            return [StreamReport(job.node)]
+        return []
 
-    def _run_maintenance(self) -> list[Any]:
+    def _recover_sent_writes(self, job: Job) -> list[Transfer]:
+        """Return the unanswered writes whose bytes may have been lost with a stream."""
+        if job.is_read:
+            return []
+        queued = self._queued
+        recovered = self._queued = []
+        for exchange in filter(None, map(self._machine.state.exchanges.get, job.tokens)):
+            self._resend(exchange.target, exchange.message)
+        self._queued = queued
+        return recovered
+
+    def _stop_unwanted_jobs(self) -> None:
+        """Stop waiting for the receipt of writes whose calls have ended."""
+        exchanges = self._machine.state.exchanges.keys()
+        for job in self.pool.jobs:
+            is_waiting = job.state is JobState.OPEN and job.measure_silence_ms() > 0
+            if is_waiting and exchanges.isdisjoint(job.tokens):
+                job.abort(Ending.CANCELLED)
+
+    def _fail_transfers(self, transfers: list[Transfer], refusal: Refusal) -> None:
+        for transfer in transfers:
+            self._transfers.pop(transfer.token, None)
+            self._fail(transfer, refusal)
+
+    def _report_progress(self) -> list[StreamReport]:
         """Report the progress of long jobs, and the nodes whose streams have ended."""
-        now = monotonic()
-        state = self._machine.state
-        self._maintenance_s = now + MAINTENANCE_S
-        for name in list(self._nodes):
-            self._find_node(name)
-        events = [StreamReport(each, False) for each in state.streamed if each not in self._nodes]
-        recent_s = now - self._machine.config.node_attempt_ms / 4_000
-        for job, tokens in self._jobs.items():
-            if job.stream is None or not job.is_open or job.is_finished:
-                continue
-            if job.stream.active_s >= recent_s:
-                queued = [each.token for each in self._queued if each.node == job.node]
-                events.append(
-                    StreamReport(job.node, job.node in state.streamed, (*tokens, *queued))
-                )
-            elif is_host_unresponsive(job.stream.socket):
-                job.cancel()
-                if job.node in self._nodes:
-                    self._nodes[job.node].close_idle_streams()
-        return events
+        streamed = self._machine.state.streamed
+        usable = list(filter(self.pool.is_usable, streamed))
+        reports = [StreamReport(node, is_open=False) for node in streamed if node not in usable]
+        for job in self.pool.jobs:
+            if job.outcome is None and job.measure_stall_ms() <= self._stall_ms:
+                tokens = self._list_waiting_tokens(job)
+                reports.append(StreamReport(job.node, job.node in usable, tokens))
+        return reports
+
+    def _list_waiting_tokens(self, job: Job) -> tuple[str, ...]:
+        queued = [each.token for each in self._queued if each.node == job.node]
+        return (*job.tokens, *queued)
 
     def accept_message(self, node: Peer, response: Blocks) -> bool:
         """Put the blocks of an awaited message into the caller's buffers, and verify them.
@@ -285,16 +240,7 @@ class ClientStreams:
         self._attempts.end_call(call, result)
 
     def close(self) -> None:
-        for job in self._jobs:
-            job.cancel()
-        self._workers.shutdown()
-        for job in self._jobs:
-            if job.stream is not None:
-                job.stream.abort()
-                job.stream.close()
-        for node in self._nodes.values():
-            node.close_idle_streams()
-        self._jobs = {}
+        self.pool.close()
         self._transfers = {}
         self._queued = []
         self._attempts = ReadAttempts()

@@ -1,4 +1,4 @@
-"""A batch of a client's reads or writes, whose bytes one thread moves on one stream.
+"""Runs a job on a socket, in a caller's thread or a worker.
 
 A node does not hash what it streams (`Read.unverified`). After a mismatch, the read is repeated as
 an ordinary one, with which the node finds real corruption and falls back to another tier.
@@ -6,24 +6,23 @@ an ordinary one, with which the node finds real corruption and falls back to ano
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
-from typing import Any, Final
+from time import monotonic
+from typing import Final, cast
 
-from attrs import define
-
-from pinfold.core.client.calls import CallId
 from pinfold.core.errors import PeerError
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Peer
-from pinfold.core.requests import Blocks, Read
-from pinfold.loops.callers import Caller
-from pinfold.loops.reads import ReadAttempt
+from pinfold.core.requests import Blocks, NodeRefused, Payload, Read, Write
+from pinfold.gil import is_gil_contended
+from pinfold.loops.streams.transfers import Ending, IdleStream, Job, JobState, Transfer
 from pinfold.transport.base import LIMITS, MIB, BadBytes
 from pinfold.transport.buffers import allocate_buffer
-from pinfold.transport.channel import split_into_pieces
-from pinfold.transport.direct import drop_leading_bytes
+from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, split_into_pieces
+from pinfold.transport.direct import drop_leading_bytes, is_host_unresponsive
 from pinfold.transport.envelope import RunItem
+from pinfold.transport.frames import FramePool
 from pinfold.transport.streams import (
     Batch,
     Done,
@@ -36,28 +35,39 @@ from pinfold.transport.streams import (
 
 SLAB_PIECE_BYTES: Final = 16 * MIB
 """The longest direct write, for which the end of its call has to wait."""
+WORKERS_MAX: Final = 256
+CANCEL_POLL_S: Final = 0.05
 
 
-@define(eq=False)
-class Transfer:
-    """A `Read` or `Write` of the client's state machine, which knows it by `token`."""
+class ThreadWorkers:
+    """`wake` tells the loop to look at its jobs."""
 
-    token: str
-    node: Peer
-    call: CallId
-    message: Any
-    size: int
-    caller: Caller | None
-    attempt: ReadAttempt | None
-    job: StreamJob | None = None
-    answer: Any = None
+    def __init__(self, wake: Callable[[], None], frames: FramePool | None = None) -> None:
+        self._wake = wake
+        self._frames = frames or FramePool()
+        self._threads = ThreadPoolExecutor(WORKERS_MAX, "pinfold-stream")
+
+    def make_job(
+        self, transfers: list[Transfer], address: StreamAddress, stream: IdleStream | None
+    ) -> Job:
+        assert stream is None or isinstance(stream, Stream)
+        return StreamJob(transfers, address, stream, self._wake, self._frames)
+
+    def submit(self, job: Job) -> None:
+        try:
+            self._threads.submit(job.run)
+        except RuntimeError as error:  # no thread is available, or the interpreter is exiting
+            job.abort(Ending.BROKEN, RuntimeError(*error.args))
+            job.cancel()  # the executor has queued it nevertheless
+            job.state = JobState.FINISHED
+            self._wake()
+
+    def close(self) -> None:
+        self._threads.shutdown()
 
 
-class StreamJob:
-    """Moves the bytes of `transfers`. Only `cancel` may be called while another thread runs it.
-
-    `wake` tells the client's loop to look at `answered` and `is_finished`.
-    """
+class StreamJob(Job):
+    """A job on `stream`, or on a new one."""
 
     def __init__(
         self,
@@ -65,114 +75,181 @@ class StreamJob:
         address: StreamAddress,
         stream: Stream | None,
         wake: Callable[[], None],
+        frames: FramePool,
     ) -> None:
-        self.transfers = transfers
-        self.address = address
-        self.stream = stream
-        self.node = transfers[0].node
-        self.caller = transfers[0].caller
-        self.answered: list[Transfer] = []
-        """The transfers that need their buffers no longer. Those of reads have an `answer`."""
-        self.is_open = stream is not None
-        self.is_cancelled = self.is_aborted = self.is_complete = self.is_finished = False
-        self.error: BaseException | None = None
+        super().__init__(transfers, address, is_reusing=stream is not None)
+        self._stream = stream
         self._wake = wake
+        self._frames = frames
         self._buffers_in_use = Lock()
+        self._began_s = monotonic()
+        self._stalled_s = 0.0
+        self._unsent_bytes = 0
+
+    @property
+    def holds_buffers(self) -> bool:
+        return self._buffers_in_use.locked()
 
     def cancel(self) -> None:
-        """Return once the job no longer accesses the callers' buffers (LENT-1)."""
-        self.is_cancelled = True
-        if self._buffers_in_use.locked() and self.stream is not None:
-            self.is_aborted = True
-            self.stream.abort()
-        with self._buffers_in_use:
-            self.transfers = []
+        self.transfers = []  # for a thread that has yet to take the lock
+        while self.holds_buffers:
+            self.abort(Ending.CANCELLED)
+            if self.is_deserted:
+                return  # its call cannot return while the handler runs, which may wait for us
+            if self._buffers_in_use.acquire(timeout=CANCEL_POLL_S):
+                self._buffers_in_use.release()
 
-    def run(self, *, in_caller: bool = False) -> None:
+    def abort(self, ending: Ending, error: Exception | None = None) -> None:
+        if self.try_end(ending, error) and self._stream is not None:
+            self._stream.abort()
+
+    def measure_stall_ms(self) -> float:
+        active_s = self._stream.active_s if self._stream else 0
+        return 1_000 * (monotonic() - max(self._began_s, active_s))
+
+    def measure_silence_ms(self) -> float:
+        """Count only what the job's thread has observed, because it may itself be stalled."""
+        if (stream := self._stream) is None:
+            return 0
+        return 1_000 * (self._stalled_s - max(stream.active_s, stream.keepalive_s))
+
+    def take_stream(self) -> Stream | None:
+        if self.outcome and self.outcome.ending is Ending.COMPLETED:
+            return self._stream
+        if self._stream is not None and not self.holds_buffers:
+            self._stream.close()
+        return None
+
+    def run(self) -> None:
         try:
-            if self.stream is None:
-                self.stream = connect_stream(self.address, LIMITS.plain_ms / 1_000)
-            self.stream.on_stall = self._on_stall
-            if not self.is_open:
-                self.stream.authenticate_to_node(self.address.offer)
-                self.is_open = True
-            self._move_bytes(self.stream)
-            self.is_complete = True
-        except (OSError, PeerError) as error:
-            if in_caller and isinstance(error, TimeoutError) and error.errno is None:
-                raise  # a signal handler's time limit
-            # A traceback would keep the callers' buffers alive.
-            self.error = type(error)(*error.args)
-        except Exception as error:
-            if in_caller:
-                raise
-            self.error = error  # the loop raises it
+            if self.state is JobState.OPENING:
+                self._attempt(self._open)
+            with self._buffers_in_use:
+                self._attempt(self._move_bytes)
         finally:
-            if self.stream is not None:
-                self.stream.on_stall = bool
-                if not self.is_complete:
-                    self.stream.close()
-            self.is_finished = True
+            self.try_end(Ending.CANCELLED)  # by an interrupt
+            self.take_stream()
+            self.state = JobState.FINISHED
             self._wake()
 
+    def _attempt(self, step: Callable[[], None]) -> None:
+        """Run a step unless the job has ended, and end the job if it fails."""
+        try:
+            if self.outcome is None:
+                step()
+        except (OSError, PeerError) as error:
+            if self.host and isinstance(error, TimeoutError) and error.errno is None:
+                raise  # a signal handler's time limit
+            ending = Ending.TAMPERED if isinstance(error, BadFrame) else Ending.BROKEN
+            # A traceback would keep the callers' buffers alive.
+            self.try_end(ending, type(error)(*error.args))
+        except Exception as error:
+            if self.host:
+                raise
+            self.try_end(Ending.CRASHED, error)
+
+    def _open(self) -> None:
+        stream = self._stream = connect_stream(self.address, LIMITS.plain_ms / 1_000, self._frames)
+        stream.on_stall = self._on_stall
+        stream.frame_bytes_max = LARGE_FRAME_BYTES
+        stream.authenticate_to_node(self.address.offer)
+        self.state = JobState.OPEN
+
     def _on_stall(self) -> None:
-        if self.is_cancelled:
-            raise ConnectionAbortedError("the call has ended")
+        stream = self._stream
+        assert stream is not None
+        if self.outcome is not None:
+            raise ConnectionAbortedError("the job has ended")
+        if is_host_unresponsive(stream.socket):
+            raise ConnectionError("its packets are not acknowledged")
+        self._stalled_s = monotonic()
+        unsent_bytes = stream.count_unsent_bytes()
+        if unsent_bytes < self._unsent_bytes:  # a slow link is draining the kernel's buffer
+            stream.active_s = self._stalled_s
+        self._unsent_bytes = unsent_bytes
         if self.answered:
             self._wake()
 
-    def _move_bytes(self, stream: Stream) -> None:
-        with self._buffers_in_use:
-            if self.is_cancelled:
-                return
-            if type(self.transfers[0].message) is Read:
-                self._read(stream, self._read(stream, self.transfers, True), False)
-            else:
-                self._write(stream)
+    def _move_bytes(self) -> None:
+        stream = self._stream
+        assert stream is not None
+        stream.on_stall = self._on_stall
+        if transfers := self.transfers:
+            if not self.is_read:
+                self._write(stream, transfers)
+            elif mismatched := self._read(stream, transfers, unverified=True):
+                self._read(stream, mismatched, unverified=False)
+        stream.on_stall = None
+        self.try_end(Ending.COMPLETED)
 
-    def _write(self, stream: Stream) -> None:
-        waiting = list(self.transfers)
-        items = [RunItem(each.message, tuple(map(len, each.message.data))) for each in waiting]
-        stream.send_message(Batch(writes=tuple(items)))
-        while waiting:
+    def _write(self, stream: Stream, transfers: list[Transfer]) -> None:
+        writes = [cast(Write, each.message) for each in transfers]
+        items = [RunItem(write, tuple(map(len, write.data))) for write in writes]
+        stream.send_message(
+            Batch(writes=tuple(items), wants_receipt=self.address.offer.is_version_2)
+        )
+        done = 0
+        while done < len(writes):
             grant = stream.receive_message(Grant)
-            granted = waiting[: grant.count]
-            waiting = waiting[grant.count :]
-            _write_blocks(stream, [each.message.data for each in granted], grant.ranges)
-            self.answered += granted
-            for each in granted:
-                each.message.data = ()
+            if not 0 < grant.count <= len(writes) - done:
+                raise BadBytes("a node has granted writes that were not requested")
+            granted = slice(done, done + grant.count)
+            done += grant.count
+            _write_blocks(stream, [write.data for write in writes[granted]], grant.ranges)
+            # The response can overtake this thread, and must not find the writes under way.
+            for write in writes[granted]:
+                write.data = ()
+            self.answered += transfers[granted]
             stream.send_message(Done())
+        if self.address.offer.is_version_2:
+            stream.receive_message(Done)  # until now, the bytes may have been in a kernel's buffer
 
-    def _read(self, stream: Stream, transfers: list[Transfer], unverified: bool) -> list[Transfer]:
+    def _read(
+        self, stream: Stream, transfers: list[Transfer], *, unverified: bool
+    ) -> list[Transfer]:
         """Read blocks, and return the transfers that have to be repeated."""
         waiting = dict(enumerate(transfers))
         mismatched = []
-        if transfers:
-            reads = [evolve(each.message, unverified=unverified) for each in transfers]
-            stream.send_message(Batch(tuple(reads)))
+        is_contended = stream.gil.is_contended or is_gil_contended()
+        reads = [evolve(cast(Read, each.message), unverified=unverified) for each in transfers]
+        stream.send_message(Batch(tuple(reads), accepts_large_frames=is_contended))
         while waiting:
             response = stream.receive_message(Response)
             positions = range(response.first, response.first + response.count)
             if not positions or not all(position in waiting for position in positions):
                 raise BadBytes("a node has answered a read that was not requested")
-            answered = [waiting.pop(position) for position in positions]
-            for transfer, answer in _split_response(answered, response.answer):
-                if type(answer) is Blocks:
-                    assert transfer.attempt is not None
-                    if not _receive_blocks(stream, transfer.attempt, answer) and unverified:
-                        mismatched.append(transfer)
-                        continue
-                transfer.answer = answer
-                self.answered.append(transfer)
+            covered = [waiting.pop(position) for position in positions]
+            if isinstance(response.answer, NodeRefused):
+                for transfer in covered:
+                    self._answer(transfer, evolve(response.answer, token=transfer.token))
+                continue
+            parts = _split_response(covered, response.answer)
+            if is_contended:
+                stream.receive_into([block for part in parts for block in part.data])
+            for transfer, part in zip(covered, parts, strict=True):
+                assert transfer.attempt is not None
+                if is_contended:
+                    is_intact = transfer.attempt.verify(part)
+                else:  # each piece is hashed while it is in the CPU's cache
+                    is_intact = transfer.attempt.verify(part, lambda *to: stream.receive_into(to))
+                if is_intact or not unverified:
+                    self._answer(transfer, part)
+                else:
+                    mismatched.append(transfer)
         return mismatched
 
+    def _answer(self, transfer: Transfer, answer: Blocks | NodeRefused) -> None:
+        transfer.answer = answer
+        self.answered.append(transfer)
 
-def _write_blocks(stream: Stream, payloads: list[Any], ranges: Any) -> None:
+
+def _write_blocks(
+    stream: Stream, payloads: list[Payload], ranges: tuple[tuple[int, int], ...]
+) -> None:
     blocks = [block for payload in payloads for block in payload]
     if not ranges:
         stream.send(blocks)
-    elif sum([end - start for start, end in ranges]) != sum(map(len, blocks)):
+    elif sum([max(0, end - start) for start, end in ranges]) != sum(map(len, blocks)):
         raise BadBytes("a node has granted ranges of another size than the blocks")
     for start, end in ranges:
         offset = start
@@ -183,11 +260,8 @@ def _write_blocks(stream: Stream, payloads: list[Any], ranges: Any) -> None:
             offset += count
 
 
-def _split_response(transfers: list[Transfer], answer: Any) -> Iterator[tuple[Transfer, Any]]:
-    """Yield each transfer with its part of a response."""
-    if type(answer) is not Blocks:
-        yield from [(each, evolve(answer, token=each.token)) for each in transfers]
-        return
+def _split_response(transfers: list[Transfer], answer: Blocks) -> list[Blocks]:
+    """Return each transfer's part of a response, whose `data` is the memory to fill."""
     blocks = tuple([block for each in transfers for block in each.message.blocks])
     sizes = answer.sizes
     start = 0
@@ -195,14 +269,17 @@ def _split_response(transfers: list[Transfer], answer: Any) -> Iterator[tuple[Tr
         raise BadBytes("a node has sent other blocks than requested")
     if min(sizes) < 0 or sum(sizes) > LIMITS.message_bytes_max:
         raise BadBytes("a node has announced invalid block sizes")
+    parts = []
     for each in transfers:
-        part = slice(start, start := start + len(each.message.blocks))
-        head = answer.node, each.token, answer.copy, blocks[part], sizes[part]
-        yield each, Blocks(*head, answer.checksum, answer.checksums[part], answer.tier)
-
-
-def _receive_blocks(stream: Stream, attempt: ReadAttempt, answer: Blocks) -> bool:
-    """Receive the data of a response, and return whether it matches the checksums."""
-    blocks = zip(answer.blocks, answer.sizes, strict=True)
-    answer.data = tuple([attempt.find_target(*each) or allocate_buffer(each[1]) for each in blocks])
-    return attempt.verify(answer, lambda *views: stream.receive_into(views))
+        assert each.attempt is not None
+        span = slice(start, start + len(each.message.blocks))
+        start = span.stop
+        data = [
+            each.attempt.find_target(block, size) or allocate_buffer(size)
+            for block, size in zip(blocks[span], sizes[span], strict=True)
+        ]
+        part = evolve(answer, token=each.token, blocks=blocks[span], sizes=sizes[span])
+        part.checksums = answer.checksums[span]
+        part.data = tuple(data)
+        parts.append(part)
+    return parts

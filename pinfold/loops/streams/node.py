@@ -10,7 +10,7 @@ import os
 import socket
 from collections import Counter, deque
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from itertools import chain, groupby
 from operator import attrgetter
 from threading import Thread
@@ -26,6 +26,7 @@ from pinfold.core.node import Node
 from pinfold.core.requests import (
     AbortWrite,
     Blocks,
+    EndWrite,
     Guarded,
     NodeRefused,
     Read,
@@ -33,13 +34,20 @@ from pinfold.core.requests import (
     WriteAborted,
 )
 from pinfold.loans import LentBlock
+from pinfold.loops.broken_links import Ping
 from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
+from pinfold.loops.streams.fetches import StreamFetches
+from pinfold.loops.streams.jobs import ThreadWorkers
+from pinfold.loops.streams.pool import CHECK_MS, StreamPool
 from pinfold.loops.streams.slots import NO_REPLY, GuardedSlots
-from pinfold.loops.streams.threads import Ended, Outgoing, Pacer, Round, ServedStream
+from pinfold.loops.streams.threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
+from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
 from pinfold.transport.channel import BadFrame
-from pinfold.transport.envelope import RunItem, StreamOffer
+from pinfold.transport.envelope import RunItem
+from pinfold.transport.frames import SMALL_BYTES, FramePool
+from pinfold.transport.keys import public_key_of
 from pinfold.transport.polled import monotonic_ms
-from pinfold.transport.streams import NODE_STALL_S, Batch, Response, Stream
+from pinfold.transport.streams import NODE_STALL_S, Batch, Handshake, Stream
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
@@ -47,6 +55,10 @@ if TYPE_CHECKING:
 
 ROUND_BUFFER_BYTES: Final = 8 << 20
 RETRY_MS: Final = 10
+CLIENT_STREAMS_MAX: Final = 32
+"""Twice what a connection uses, because a node may not know yet that some have ended."""
+LARGE_BATCHES_BYTES_MAX: Final = 8 << 20
+"""The encoded size of all large batches under way. Decoded, they are several times larger."""
 
 
 @frozen
@@ -64,23 +76,33 @@ class NodeStreams:
     step: Callable[[Any], None]
 
     def __init__(
-        self, wire: ServerWire, machine: Node, dram: DramTier | None, flow: FlowControl
+        self,
+        wire: ServerWire,
+        machine: Node,
+        dram: DramTier | None,
+        flow: FlowControl,
+        warn: Callable[[str], None],
     ) -> None:
         self._wire = wire
         self._machine = machine
         self._flow = flow
-        self._slots = dram and GuardedSlots(machine, dram, self._step_machine)
+        self._slots = GuardedSlots(machine, dram, self._step_machine) if dram else None
         self._slab = dram.open_for_writing() if dram else -1
         self._threads: dict[ServedStream, Thread] = {}
         self._writers: dict[ServedStream, None] = {}
         self._reply_targets: dict[tuple[str, str], ReplyTarget] = {}
         """By client and token."""
         flow.streamed_reads = self._reply_targets
-        self._reports: deque[tuple[ServedStream, Any]] = deque()
+        self._reports: deque[tuple[ServedStream, Report]] = deque()
         self._inbox: list[tuple[Peer, Any]] = []
         self._has_stepped = False
         self._pacer = Pacer()
         self._counts = Counter(refused=0, direct_bytes=0, sent_bytes=0, received_bytes=0)
+        self._frames = FramePool(is_bounded=True)
+        ping = Ping(machine.config.address).encode()
+        workers = ThreadWorkers(wire.wake, self._frames)
+        self._pool = StreamPool(wire, workers, monotonic_ms, lambda to: wire.send(to, ping), warn)
+        self._fetches = StreamFetches(machine, wire, wire, self._pool, self._slots)
         wire.offer_streams(self)
 
     def collect_counters(self) -> dict[str, int]:
@@ -89,24 +111,34 @@ class NodeStreams:
         return {f"streams.{name}": value for name, value in counts.items()}
 
     def accept(
-        self, sock: socket.socket, client: Peer, offer: StreamOffer, nonce: bytes, may_map: bool
+        self, sock: socket.socket, client: Peer, handshake: Handshake, may_map: bool
     ) -> None:
-        """Serve a new stream. At the limit, it replaces the longest idle one or is closed."""
-        stream = Stream(sock, NODE_STALL_S)
-        others = [s for s in self._threads if not s.is_closing]
-        served = ServedStream(stream, client, self._pacer, self._report)
+        """Serve an authenticated stream. At a limit, it replaces another one or is closed."""
+        stream = Stream(sock, NODE_STALL_S, self._frames)
+        served = ServedStream(stream, client, handshake, self._pacer, self._report)
         slab = self._slab if may_map else -1
-        authenticate = partial(stream.authenticate_client, offer, nonce, slab)
-        thread = Thread(target=served.run, args=[authenticate], name="pinfold-stream", daemon=True)
-        try:
-            if len(others) >= self._wire.limits.streams_max:
-                idle = [each for each in others if each.is_idle]
-                self._close_stream(min(idle, key=attrgetter("stream.active_s")))
-            thread.start()
-            self._threads[served] = thread
-        except (ValueError, RuntimeError):  # no stream is idle, or no thread is available
-            self._counts["refused"] += 1
-            stream.close()
+        thread = Thread(target=served.run, args=[slab], name="pinfold-stream", daemon=True)
+        if self._try_make_space(client):
+            with suppress(RuntimeError):  # no thread is available
+                thread.start()
+                self._threads[served] = thread
+                return
+        self._counts["refused"] += 1
+        stream.close()
+
+    def _try_make_space(self, client: Peer) -> bool:
+        streams = [each for each in self._threads if each.is_direct_writer or not each.is_closing]
+        own = [each for each in streams if each.client == client]
+        if len(own) >= CLIENT_STREAMS_MAX:
+            candidates = [each for each in own if each.is_idle]
+        elif len(streams) >= self._wire.limits.streams_max:
+            idle = [each for each in streams if each.is_idle]
+            candidates = idle or _list_streams_above_share(streams, client)
+        else:
+            return True
+        if candidates:
+            self._close_stream(min(candidates, key=attrgetter("stream.active_s")))
+        return bool(candidates)
 
     def close_revoked(self, is_admitted: Callable[[str], object]) -> None:
         for served in self._threads:
@@ -120,11 +152,12 @@ class NodeStreams:
         """Start closing a stream. That of a direct writer stays open until the writer is done."""
         served.is_closing = True
         served.orders.put(None)
-        if not (served.round and served.round.ranges):
+        if not served.is_direct_writer:
             served.stream.abort()
 
     def close_streams(self) -> None:
         """Close all streams, because the node is stopping."""
+        self._pool.close()
         for served, thread in self._threads.items():
             self._close_stream(served)
             served.stream.abort()
@@ -133,7 +166,7 @@ class NodeStreams:
         if self._slab >= 0:
             os.close(self._slab)
 
-    def _report(self, served: ServedStream, event: Any) -> None:
+    def _report(self, served: ServedStream, event: Report) -> None:
         self._reports.append((served, event))
         if type(event) is not Outgoing or served.reads or event.buffered_bytes:
             self._wire.wake()
@@ -145,21 +178,64 @@ class NodeStreams:
     def prepare_to_wait(self, timeout_ms: int) -> int:
         """Return how long the loop may wait for messages, at most `timeout_ms`."""
         self._advance_writers()  # the last iteration may have reserved their slots
+        self._fetches.advance()
+        if self._pool.jobs:
+            timeout_ms = min(timeout_ms, CHECK_MS)
         if self._has_stepped or self._flow.has_paused_bulk:
             return 0
         return min(timeout_ms, RETRY_MS) if self._flow.waiting_writes else timeout_ms
 
-    def take_messages(self) -> list[tuple[Peer, Any]]:
+    def merge_messages(self, received: list[tuple[Peer, Any]]) -> list[tuple[Peer, Any]]:
+        """Return the transport's messages that need not wait, and those of the streams."""
         while self._reports:
             self._on_report(*self._reports.popleft())
+        if monotonic_ms() >= self._pool.next_check_ms:
+            self._pool.check()
+        fetched = self._fetches.take_responses()
         self._advance_writers()
+        messages = []
+        for source, message in received:
+            self._pool.on_message(source)
+            if isinstance(message, Write | EndWrite) and self._try_hold(source, message):
+                continue
+            if type(message) is Blocks and self._fetches.is_being_written(message):
+                continue
+            messages.append((source, message))
         inbox = self._inbox
         self._inbox = []
         self._has_stepped = False
-        return inbox
+        return messages + inbox + fetched
+
+    def _try_hold(self, client: Peer, request: Write | EndWrite) -> bool:
+        """Delay a message that a stream's guard would make fail."""
+        current = self._end_superseded_round(client, request)
+        if current is None or len(current.held) >= BATCH_REQUESTS_MAX:
+            return False
+        writes = [each for each in current.held.values() if isinstance(each, Write)]
+        held_bytes = sum([len(block) for each in writes for block in each.data])
+        if held_bytes > sum(current.guarded.values()):
+            return False
+        current.held[request.token] = request
+        return True
+
+    def _end_superseded_round(self, client: Peer, request: Write | EndWrite) -> Round | None:
+        """Return the client's round on a request's copy. End it if the client has given it up.
+
+        The node may never learn that from a broken stream itself.
+        """
+        for served in self._writers:
+            current = served.round
+            if served.client == client and current and request.copy in current.guarded:
+                is_resent = any(write.token == request.token for write in current.writes)
+                if (is_resent or isinstance(request, EndWrite)) and not served.is_closing:
+                    self._close_stream(served)
+                return current
+        return None
 
     def try_send(self, target: str, message: object) -> bool:
         """Take a message of the state machine, unless it belongs on the transport."""
+        if type(message) is Read:
+            return self._fetches.try_queue(Peer(target), message)
         if not isinstance(message, Blocks | NodeRefused | Guarded | WriteAborted):
             return False
         if isinstance(message, Blocks | NodeRefused) and self._try_reply(target, message):
@@ -178,7 +254,7 @@ class NodeStreams:
         elif target is None:
             return False
         del self._reply_targets[client, answer.token]
-        target.outgoing.response.answer = answer
+        target.outgoing.answer = answer
         target.served.orders.put(target.outgoing)
         return True
 
@@ -186,35 +262,54 @@ class NodeStreams:
         served.buffered_bytes += change
         self._flow.streamed_bytes += Counter({served.client: change})
 
-    def _on_report(self, served: ServedStream, event: Any) -> None:
+    def _on_report(self, served: ServedStream, event: Report) -> None:
         if isinstance(event, Ended):
             self._on_stream_ended(served, event.error)
         elif isinstance(event, Round):
             self._on_round_received(served, event)
         elif isinstance(event, Outgoing):
-            sent = sum(getattr(event.response.answer, "sizes", ()))
+            sent = sum(event.answer.sizes) if isinstance(event.answer, Blocks) else 0
             self._counts["sent_bytes"] += sent
             self._wire.counters.bytes_sent += sent
             served.window_bytes -= event.size
             self._count_buffers(served, -event.buffered_bytes)
-        elif isinstance(event, Batch):
-            served.reads += enumerate(event.reads)
-            served.writes += event.writes
-            if event.writes:
-                self._writers[served], served.began_ms = None, monotonic_ms()
+        elif isinstance(event, BadFrame):
+            self._refuse_round(served, event)
+        else:
+            self._on_batch(served, event)
         while served.reads and served.window_bytes < CLIENT_BUFFER_BYTES and not served.is_closing:
             self._start_read(served)
+
+    def _on_batch(self, served: ServedStream, batch: Batch) -> None:
+        served.batch_bytes = served.stream.message_bytes
+        if served.batch_bytes > SMALL_BYTES:
+            busy = [each for each in self._threads if not (each.is_idle or each.is_closing)]
+            if sum([each.batch_bytes for each in busy]) > LARGE_BATCHES_BYTES_MAX:
+                self._wire.report_problem(served.client, Oversize("too many large batches at once"))
+                self._close_stream(served)
+                return
+        served.reads += enumerate(batch.reads)
+        served.writes += batch.writes
+        if batch.writes:
+            self._writers[served] = None
+            served.began_ms = monotonic_ms()
+        batch.writes = ()  # or the thread would keep their buffers until the batch ends
+
+    def _refuse_round(self, served: ServedStream, error: BadFrame) -> None:
+        assert served.round is not None
+        self._wire.report_problem(served.client, error)
+        name = self._machine.config.name
+        refusal = Refusal("Corrupt", str(error))
+        for write in served.round.writes:
+            self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
+        served.writes.clear()
+        self._end_round(served)
 
     def _on_stream_ended(self, served: ServedStream, error: Exception | None) -> None:
         if isinstance(error, PeerError):
             self._wire.report_problem(served.client, error)
         elif error is not None:
             raise error
-        if served.round and isinstance(error, BadFrame):
-            for write in served.round.writes:
-                name = self._machine.config.name
-                refusal = Refusal("Corrupt", str(error))
-                self._wire.send(served.client, NodeRefused(name, write.token, write.copy, refusal))
         self._end_round(served)
         served.is_closing = True
         served.stream.close()
@@ -228,7 +323,7 @@ class NodeStreams:
 
     def _find_rank(self, request: Read | Write) -> int | None:
         isolation = self._flow.isolation
-        if not (isolation and isolation.tenant_limits):
+        if not (isolation and any(each.priority for each in isolation.tenant_limits.values())):
             return None
         return PRIORITIES.index(isolation.limits_for_request(request).priority or "normal")
 
@@ -253,8 +348,7 @@ class NodeStreams:
                 count += 1
                 size += flow.sum_block_bytes(read.copy, other.blocks)
         read.client = served.client
-        unanswered: Any = None
-        outgoing = Outgoing(Response(first, count, unanswered), size, self._find_rank(read))
+        outgoing = Outgoing(first, count, size, self._find_rank(read))
         if earlier := self._reply_targets.get((served.client, read.token)):
             self._close_stream(earlier.served)  # it would never get its response
         self._reply_targets[served.client, read.token] = ReplyTarget(served, outgoing, read.blocks)
@@ -289,6 +383,7 @@ class NodeStreams:
                 break
             if slots and copy:
                 if not slots.try_guard(current, served.client, copy):
+                    self._end_superseded_round(served.client, item.write)
                     break
                 self._flow.count_write(item.write, item.sizes)
             elif not self._try_add_buffers(served, current, item):
@@ -310,16 +405,20 @@ class NodeStreams:
     def _end_round(self, served: ServedStream) -> None:
         if served.round and self._slots:
             self._slots.release(served.round)
+            self._inbox += [(served.client, each) for each in served.round.held.values()]
         served.round = None
 
     def _on_round_received(self, served: ServedStream, current: Round) -> None:
-        self._end_round(served)
+        if self._slots and current.guarded:
+            for write in current.writes:
+                self._slots.mark_written(write.copy, write.blocks)
         size = sum(map(len, current.views))
         self._counts["direct_bytes" if current.ranges else "received_bytes"] += size
         self._wire.counters.bytes_received += 0 if current.ranges else size
         join = self._join_writes if current.guarded else list
         for _, writes in groupby(current.writes, attrgetter("copy")):
             self._inbox += [(served.client, write) for write in join(list(writes))]
+        self._end_round(served)
         if served.is_closing:
             served.stream.abort()
 
@@ -337,3 +436,13 @@ class NodeStreams:
         checksums = tuple(chain.from_iterable([each.checksums for each in writes]))
         data = type(last.data)([None] * len(blocks))
         return [evolve(last, blocks=blocks, checksums=checksums, data=data)]
+
+
+def _list_streams_above_share(streams: list[ServedStream], client: Peer) -> list[ServedStream]:
+    """Return the closable streams of an access key with over twice as many as `client`'s."""
+    owners = {each: public_key_of(each.client) or each.client for each in streams}
+    counts = Counter(owners.values())
+    ((largest, count),) = counts.most_common(1)
+    if count <= 2 * (counts[public_key_of(client) or client] + 1):
+        return []
+    return [each for each in streams if owners[each] == largest and not each.is_direct_writer]

@@ -7,9 +7,10 @@ that writes to the slab itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from pinfold.core.effects import Instance
 from pinfold.core.events import ProcessExited
 from pinfold.core.ids import CopyId, Peer, Tier
 from pinfold.core.node import Node
@@ -17,7 +18,7 @@ from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.io import has_invalid_blocks
 from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
-from pinfold.core.requests import STREAM_OWNER, Acquire
+from pinfold.core.requests import STREAM_OWNER, Acquire, Payload
 from pinfold.loops.streams.threads import Round
 from pinfold.transport.envelope import RunItem
 
@@ -87,10 +88,24 @@ class GuardedSlots:
                     is_adjacent = current.ranges and current.ranges[-1][1] == start
                     current.ranges.append((current.ranges.pop()[0] if is_adjacent else start, end))
 
+    def expose_blocks(self, copy: Copy, blocks: Sequence[int]) -> tuple[list[memoryview], Payload]:
+        """Return a view of each block of a guarded copy, or none unless each is contiguous."""
+        return self._dram.expose_blocks(copy.places[0].instance, copy.spec, blocks)
+
+    def mark_written(self, copy: CopyId, blocks: Sequence[int]) -> None:
+        self._dram.mark_written(self._find_instance(copy), blocks)
+
+    def _find_instance(self, copy: CopyId) -> Instance:
+        """Return a guarded copy's instance. A finished fetch may already have a second one."""
+        instances = [place.instance for place in self._machine.state.copies[copy].places]
+        return next(each for each in instances if each.tier is Tier.DRAM)
+
     def release(self, current: Round) -> None:
         """End a round, whose writer can no longer access the slots."""
         self._failed.pop(current, None)
         if owner := self._owners.pop(current, ""):
+            for copy in current.guarded:
+                self._dram.end_exposure(self._find_instance(copy))
             self._step(ProcessExited(owner))
 
     def has_failed(self, current: Round) -> bool:
@@ -99,7 +114,7 @@ class GuardedSlots:
             is_failed = copy.failed or copy.condition is Condition.FREEING
             if is_failed and copy.id not in self._failed.setdefault(current, set()):
                 self._failed[current].add(copy.id)
-                self._dram.abandon(copy.places[0].instance)
+                self._dram.abandon(self._find_instance(copy.id))
         return current in self._failed
 
     def count_stalled_bytes(self) -> int:

@@ -89,9 +89,46 @@ def abort(world, stream):
     stream.abort()
 
 
-def resend_as_message(world):
+def resend_as_message(world, token="w"):
     world.pause("resend")
-    world.inbox.append(make_write("old"))
+    world.inbox.append(make_write("old", token))
+
+
+def answer_fetch(token, name):
+    write = make_write(name)
+    head = "n2", token, COPIES["late"], write.blocks, SIZES[name]
+    return Blocks(*head, "crc32", write.checksums, Tier.DRAM, write.data)
+
+
+def serve_fetch(world, name="old", faults=()):
+    """Be the source of a move. After a recall of its loan, a source sends zeros."""
+    world.pause(until=lambda: world.source or name in world.stage)
+    if world.source is None:
+        return
+    with closing(world.source) as stream, suppress(ConnectionError):
+        (request,) = stream.receive_message(Batch).reads
+        stream.send_message(Response(0, 1, answer_fetch(request.token, name)))
+        first, last = make_blocks(name)
+        stream.send([first])
+        fault = world.pause("continue", *faults)
+        if fault != "close":
+            stream.send([bytes(len(last)) if fault == "send zeros" else last])
+
+
+def answer_fetch_with_message(world):
+    """Answer an earlier request late, and then the one that follows a broken stream."""
+    (token,) = world.node.state.fetch_tokens
+    world.pause("answer late")
+    world.inbox.append(answer_fetch(token, "old"))
+    world.pause(until=lambda: world.sent_reads or "old" in world.sealed)
+    if world.sent_reads:
+        world.outcomes.add("fell back")
+        world.inbox.append(answer_fetch(token, "old"))
+    world.pause(until=lambda: "old" in world.sealed)
+
+
+def await_seal(world):
+    world.pause(until=lambda: "old" in world.sealed)
 
 
 def read(world, path, blocks):
@@ -178,12 +215,16 @@ def erase(world, is_preempted=True):
     stale = world.dram._stale
     erase_stale = stale.erase
 
-    def zero_later(zero):
-        erase_stale(lambda start, end: (world.pause(f"zero {start}"), zero(start, end)))
+    def zero_later(zero, **options):
+        def pause_and_zero(start, end):
+            world.pause(f"zero {start}")
+            zero(start, end)
+
+        return erase_stale(pause_and_zero, **options)
 
     def sleep(_):
-        before = repr((tier._unwritten, world.now))
-        world.pause("wake", until=lambda: repr((tier._unwritten, world.now)) != before)
+        now = world.now
+        world.pause("wake", until=lambda: not stale._protected or world.now != now)
 
     world.patches.setattr(dram, "sleep", sleep)
     if is_preempted:

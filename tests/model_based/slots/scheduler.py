@@ -7,6 +7,7 @@ state that has been seen. A state includes every thread's stack, so no field is 
 from _thread import allocate_lock, start_new_thread
 from collections import deque
 from contextlib import closing
+from enum import Enum
 from inspect import currentframe
 from types import FunctionType, MethodType, NoneType
 from weakref import WeakValueDictionary
@@ -124,6 +125,9 @@ class SteppedLock:
         if self._name:
             self._scheduler.pause(f"continue after {self._name}")
 
+    def locked(self):
+        return self._is_held
+
     def wait_for(self, predicate):
         while not predicate():
             self._is_held = self._is_notified = False
@@ -165,7 +169,7 @@ def hash_objects(root, ignored):
             pending += each.values()
         elif kind is memoryview or kind is bytearray:
             found.append(bytes(each))
-        elif isinstance(each, int | type):
+        elif isinstance(each, int | type | Enum):
             found.append(each)
         elif kind is not FunctionType and kind is not MethodType:
             numbers[id(each)] = len(numbers)

@@ -14,6 +14,7 @@ from functools import cache, partial
 from types import SimpleNamespace
 
 import pytest
+from attrs import evolve
 
 from pinfold import loans
 from pinfold.backends.tiers import dram, erasure
@@ -23,14 +24,16 @@ from pinfold.core.commands import Spec
 from pinfold.core.ids import SLOT_BYTES, CopyId, Key, Layout, Tier, group_id, manifest_hash
 from pinfold.core.node import Node
 from pinfold.core.node.state import TierRoom
-from pinfold.core.requests import STREAM_OWNER, Write, WriteEnded
+from pinfold.core.requests import STREAM_OWNER, Read, Write, WriteEnded
 from pinfold.loops import flow_control
 from pinfold.loops.sender import StreamRouter
+from pinfold.loops.streams import jobs
 from pinfold.loops.streams import node as node_streams
 from pinfold.loops.streams import slots as stream_slots
 from pinfold.loops.streams import threads as stream_threads
-from pinfold.transport import channel, streams
+from pinfold.transport import channel, slab_writes, streams
 from pinfold.transport.base import LIMITS
+from pinfold.transport.envelope import StreamOffer
 from tests.model_based.slots.scheduler import SteppedLock, SteppedQueue, hash_objects
 from tests.support.node_harness import make_config
 
@@ -41,6 +44,7 @@ NAMES = {copy: name for name, copy in COPIES.items()}
 CLIENTS = {"bystander": "old", "old": "old", "next": "next"}
 MARKS = {name: name[:1].upper().encode() * 8 for name in SIZES}
 TIERS = (TierRoom(Tier.DRAM, 3),)
+SOURCE_ADDRESS = streams.StreamAddress(("source", 1), StreamOffer(b"", b""))
 CONFIG = make_config(tiers=TIERS, stores=(), group_slots=2, owners=(STREAM_OWNER,))
 
 
@@ -132,30 +136,33 @@ class ClearCipher:
             self.world.pause("encrypt from the slab")
         frame[:] = bytes(text) + bytes(16)
 
-    def decrypt(self, nonce, frame, associated):
-        return bytes(frame[:-16])
-
     def decrypt_into(self, nonce, frame, associated, target):
+        if is_in_slab(target):
+            self.world.pause("decrypt into the slab")
         target[:] = frame[:-16]
 
 
 class OpenStream(streams.Stream):
     """A stream without a handshake."""
 
-    def authenticate_client(self, is_encrypted, nonce, slab):
-        if is_encrypted:
+    authenticate_to_node = ignore
+
+    def welcome_client(self, handshake, slab):
+        if handshake.is_encrypted:
             self.start_encrypting(b"", b"")
         return slab >= 0
 
     def _wait_for(self, event, timeout_s):
+        if timeout_s == stream_threads.IDLE_S:
+            self.socket.world.pause(until=self.has_input)
         return bool(timeout_s or self.socket.unread or self.socket.is_closed)
 
 
 class World:
     """Runs each actor in a thread. It is also the transport under the node's `NodeStreams`."""
 
-    limits = LIMITS
-    offer_streams = wake = report_problem = ignore
+    limits = evolve(LIMITS, parcel_bytes=0)
+    offer_streams = is_connecting = report_problem = ignore
 
     def __init__(self, setup, actors, scheduler):
         self.scheduler = scheduler
@@ -167,6 +174,9 @@ class World:
         self.sealed = {}
         self.stage = {}
         self.purged = ()
+        self.is_woken = False
+        self.source = None
+        self.sent_reads = []
         self.outcomes = set()
         self.counters = SimpleNamespace(bytes_sent=0, bytes_received=0)
         self.patches = pytest.MonkeyPatch()
@@ -177,7 +187,7 @@ class World:
         self.tiers = TierSet({Tier.DRAM: self.dram}, {})
         self.transfers = deque()
         flow = flow_control.FlowControl(self.node, self)
-        self.streams = node_streams.NodeStreams(self, self.node, self.dram, flow)
+        self.streams = node_streams.NodeStreams(self, self.node, self.dram, flow, ignore)
         self.streams.step = self._step
         self.descriptors = Descriptor(self.dram.shared_fd), Descriptor(self.streams._slab)
         self.dram.shared_fd, self.streams._slab = self.descriptors
@@ -207,12 +217,20 @@ class World:
 
         def write_to_file(descriptor, views, offset):
             self.pause("write to the slab")
-            return os.pwritev(descriptor, views, offset)
+            return slab_writes.copy_to_slab(descriptor, views, offset)
 
         patch(loans.Loan, "__enter__", enter_loan)
         patch(loans, "Condition", partial(SteppedLock, scheduler))
         patch(streams, "Lock", partial(SteppedLock, scheduler))
-        patch(streams, "os", SimpleNamespace(pwritev=write_to_file, close=ignore))
+        patch(streams, "os", SimpleNamespace(close=ignore))
+        patch(streams, "copy_to_slab", write_to_file)
+        patch(slab_writes, "MAPPED_BYTES_MIN", 100)  # the blocks take both ways
+        patch(slab_writes, "MAPPED_BLOCK_BYTES_MIN", 0)
+        patch(slab_writes, "is_gil_contended", lambda: False)
+        patch(jobs, "is_gil_contended", lambda: False)
+        patch(jobs, "connect_stream", self._connect_to_source)
+        workers = SimpleNamespace(submit=partial(scheduler.start, "fetch"))
+        patch(jobs, "ThreadPoolExecutor", lambda *_: workers)
         patch(stream_threads, "SimpleQueue", partial(SteppedQueue, scheduler))
         patch(node_streams, "Thread", make_thread)
         patch(node_streams, "Stream", OpenStream)
@@ -226,7 +244,7 @@ class World:
         patch(flow_control.BufferPool, "acquire", lambda _, size: memoryview(bytearray(size)))
         for module in (stream_threads, dram):
             patch(module, "monotonic", lambda: self.now)
-        for module in (channel, streams):
+        for module in (channel, streams, jobs):
             patch(module, "monotonic", int)
 
     def close(self):
@@ -251,18 +269,48 @@ class World:
         self.stage[name] = "freeing"
         self.order(orders.Free(COPIES[name]))
 
-    def connect(self, client, path):
+    def fetch(self, name):
+        manifest = make_write(name).manifest
+        source = {"source": "n2", "source_address": "source", "source_copy": COPIES["late"]}
+        self.order(
+            orders.Fetch(
+                COPIES[name],
+                make_spec(name),
+                tier=Tier.DRAM,
+                manifest=manifest,
+                deadline_ms=0,
+                **source,
+            )
+        )
+
+    def find_stream_address(self, node):
+        return SOURCE_ADDRESS
+
+    def _make_socket_pair(self):
         ours, theirs = Socket(self), Socket(self)
         ours.peer, theirs.peer = theirs, ours
+        return ours, theirs
+
+    def _connect_to_source(self, *_):
+        ours, theirs = self._make_socket_pair()
+        self.source = OpenStream(theirs, 1)
+        return OpenStream(ours, 1)
+
+    def connect(self, client, path):
+        ours, theirs = self._make_socket_pair()
         self.sockets[f"{client} {len(self.sockets)}"] = theirs
-        self.streams.accept(theirs, client, path == "encrypted", b"", path == "direct")
+        handshake = SimpleNamespace(is_encrypted=path == "encrypted")
+        self.streams.accept(theirs, client, handshake, path == "direct")
         stream = OpenStream(ours, 1)
-        stream.authenticate_client(path == "encrypted", b"", -1)
+        stream.welcome_client(handshake, -1)
         stream.slab = self.streams._slab
         return stream
 
+    def wake(self):
+        self.is_woken = True
+
     def _has_work(self):
-        return self.inbox or self.streams._reports
+        return self.is_woken or self.inbox or self.streams._reports
 
     def _run_loop(self):
         while True:
@@ -288,15 +336,24 @@ class World:
     def _poll(self):
         self.streams.prepare_to_wait(0)
         inbox, self.inbox = self.inbox, []
-        return [("", message) for message in inbox] + self.streams.take_messages()
+        self.is_woken = False
+        return self.streams.merge_messages([(getattr(m, "client", ""), m) for m in inbox])
 
     def send(self, target, message):
-        if type(message) is WriteEnded and (name := NAMES[message.copy]) not in self.stage:
-            self.sealed.setdefault(name, self.read_slots(name))
-            self.outcomes.add(f"{name} sealed")
+        if type(message) is WriteEnded:
+            self._on_sealed(NAMES[message.copy])
+        if type(message) is Read:
+            self.sent_reads.append(message)
         for fact in getattr(message, "facts", ()):
+            if type(fact) is reports.CopyDone:
+                self._on_sealed(NAMES[fact.copy])
             if type(fact) is reports.Freed:
                 self.stage[NAMES[fact.copy]] = "freed"
+
+    def _on_sealed(self, name):
+        if name not in self.stage:
+            self.sealed.setdefault(name, self.read_slots(name))
+            self.outcomes.add(f"{name} sealed")
 
     def read_memory(self):
         return bytes(self.dram._shared_slab.data)
