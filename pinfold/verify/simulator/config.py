@@ -107,6 +107,8 @@ class ClusterShape:
     """The only tenant that the access key of `client/b` allows; "": no access keys."""
     clock_floor: bool = False
     """Whether each term skips ahead to a revision that is derived from the clock."""
+    streams: bool = False
+    """Whether clients move their blocks on streams, which sometimes break."""
     batch_sent_max: int = 1_000
     """The most calls whose commands the transport can send in one message."""
     settings: dict[str, dict[str, Any]] = field(factory=dict)

@@ -51,6 +51,8 @@ class SimProcess(Transport):
         self.on_crash: Callable[[], object] = int
         self.concurrent_calls: list[Callable[[], None]] = []
         """Callbacks that simulate caller threads, run while the loop reads its input."""
+        self.run_threads: Callable[[list[tuple[Peer, Any]]], list[tuple[Peer, Any]]] = list
+        """Simulates the threads of streams, which take their responses out of the input."""
         self.stop_reason = ""
         self.stop_pending = False
         self.fds: tuple[int, ...] = ()
@@ -139,7 +141,8 @@ class SimProcess(Transport):
         # A real transport copies the message's buffers here, so the caller must not have taken them
         # back yet.
         for block in getattr(message, "data", ()):
-            if isinstance(block, BorrowedBuffer) and block.returned:
+            owner = block.obj if isinstance(block, memoryview) else block
+            if isinstance(owner, BorrowedBuffer) and owner.returned:
                 raise InvariantViolation(
                     "LENT-1", f"{type(message).__name__} reads a buffer after its call returned"
                 )
@@ -152,7 +155,7 @@ class SimProcess(Transport):
         messages, self.inbox = self.inbox, []
         while messages and self.concurrent_calls:
             self.concurrent_calls.pop()()
-        return messages
+        return self.run_threads(messages)
 
     def unreachable(self) -> list[PeerUnreachable]:
         return self.port.unreachable()

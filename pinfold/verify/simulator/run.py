@@ -166,6 +166,12 @@ PROFILES: Final[dict[str, Profile]] = {
             {"wire": _QUIET, "memory": True, "ssd": 0},
         ),
         Profile("hot", "hot spots, with crashes and partitions", _HOT, _HOT_SHAPE),
+        Profile(
+            "streams",
+            "streams that break or hang, with pauses and partitions",
+            _weigh(pause_node=3, cut_client=3, crash_node=2),
+            {"wire": _QUIET, "streams": True},
+        ),
         Profile("copies", "repairs, purges and retired nodes", _COPIES, {"nodes": 3}),
         Profile(
             "storm",

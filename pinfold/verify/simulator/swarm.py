@@ -114,6 +114,7 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
     shape = evolve(
         shape,
         groups=rng.pick((6, 16, 99, 99)),
+        streams=shape.seed % 13 == 5,
         spread=rng.pick((12, 18, 30)),
         settings={
             part: choose(each, 70 if part == "constants" else 25) for part, each in SETTINGS.items()

@@ -350,6 +350,15 @@ class World(Cluster):
         process.loop = ClientLoop(self.shape.apply_settings("client", config), process.now_ms)
         process.loop.attach_wire(process, partial(self._make_driver, process))
         process.loop.detect_broken_links(lambda *_: self.counts.increment("broken links detected"))
+        if self.shape.streams:
+            self._add_streams(process, Rng(self.shape.seed * 7919 + self.now + 7))
+
+    def _add_streams(self, process: SimProcess, rng: Rng) -> None:
+        from pinfold.verify.simulator.streams import SimStreams  # which needs ctypes
+
+        count = self.counts.increment
+        streams = SimStreams(process, rng, count)
+        process.loop.use_streams(streams, streams, lambda _: count("stream failures logged"))
 
     def crash_client(self, client: str) -> None:
         self._remove_process(self.members[client])
