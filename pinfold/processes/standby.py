@@ -30,14 +30,11 @@ from pinfold.backends.metadata.election import Election, seconds_since_host_boot
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.backends.metadata.etcd_compaction import Compactor
-from pinfold.core.directory.records.health import does_node_report_component_failure
 from pinfold.core.directory.recovery.restoration import is_restored_term, starting_revision_for_time
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
-from pinfold.core.ids import NodeName, Peer
+from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits
-from pinfold.core.reports import Part
-from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
@@ -53,7 +50,7 @@ from pinfold.processes.serving import (
     open_metrics_endpoint,
 )
 from pinfold.processes.standby_links import NodeProber, StandbyWire
-from pinfold.processes.yielding import Claims, ReachComparison
+from pinfold.processes.yielding import Claims, ReachComparison, Tenure
 from pinfold.settings import Settings, etcd, make_transport_limits
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.sources import ConfigError
@@ -64,11 +61,6 @@ W = TypeVar("W", bound=ServerWire)
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
 """A leader whose loop completes no iteration for this long resigns."""
-IDLE_LEASES: Final = 5
-"""A leader with no live nodes resigns after receiving no message for this many node leases.
-
-It stays if every standby reports that it reaches no node either.
-"""
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
 
@@ -119,8 +111,6 @@ class ElectedDirectory:
         self._synced_s = self._last_iteration_s = self._eligible_s = seconds_since_host_boot()
         self._etcd_failure = ""
         """Why the last election step failed, or "" if it succeeded."""
-        self._absent_nodes: dict[NodeName, int] = {}
-        """The leases that the term began with, until the first node reaches this leader."""
         self._claims = Claims()
         self._comparison = ReachComparison()
         self._unknown_commits = 0
@@ -281,7 +271,7 @@ class ElectedDirectory:
                 if allowlist is not None:
                     allowlist.replace_roles(self._allowlist.read())
                 loop.start(store, even_if_full=True)
-                self._loop, self._absent_nodes = loop, {**loop.machine.state.node_due}
+                self._loop = loop
                 code = self._run_leader_loop(loop, wire)
                 with suppress(StoreError):  # the successor may have started a moment ago
                     self._election.read_members()
@@ -300,64 +290,26 @@ class ElectedDirectory:
 
     def _run_leader_loop(self, loop: DirectoryLoop, wire: ServerWire) -> int:
         """Run the loop, and return its exit code or raise the reason to step down."""
-        # The leader resigns when `idle_budget_ms` runs out without input. Starting `inputs` at -1
-        # makes the first iteration initialize that budget.
-        inputs = -1
-        idle_budget_ms = 0.0
         announced = None
-        compared_ms = clock_ms()
-        self._comparison = ReachComparison()
+        state = loop.machine.state
+        tenure = Tenure(self._election, self._claims, loop.machine.config, state, clock_ms())
+        self._comparison = tenure.comparison
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
                 self._announce_directories(wire)
-            # Cap the elapsed time, so that a stall of this process does not count as time without
-            # input.
-            idle_budget_ms -= min(
-                POLL_MS_MAX, 1_000 * (seconds_since_host_boot() - self._last_iteration_s)
-            )
             self._record_liveness_and_raise_fatal_error()
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
-            if inputs != (inputs := loop.stats.counts.get("inputs", 0)):
-                idle_budget_ms = loop.machine.config.node_lease_ms * (
-                    1 if loop.machine.state.node_due else IDLE_LEASES
-                )
-            reason = "no node or client reaches this directory" if idle_budget_ms < 0 else ""
-            if self._absent_nodes and inputs:
-                reason = reason or self._check_for_absent_nodes(loop)
-            if reason and not self._may_standby_reach_nodes():
-                reason = ""
-            if (elapsed_ms := clock_ms() - compared_ms) >= 1_000 * POLL_S:
-                compared_ms += elapsed_ms
-                reason = reason or self._compare_with_standbys(loop, min(elapsed_ms, 1_000))
-            if reason:
-                self._claims.on_yield(clock_ms())
+            inputs = loop.stats.counts.get("inputs", 0)
+            if reason := tenure.find_reason_to_yield(loop.machine.state, inputs, clock_ms()):
+                if links := self._list_broken_links(loop):
+                    reason += f"; broken links: {', '.join(links)}"
                 # Stay out of the election for one lease, so that a standby wins it.
                 self._eligible_s = seconds_since_host_boot() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced(reason)
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
         return code
-
-    def _may_standby_reach_nodes(self) -> bool:
-        election = self._election
-        return any(election.reach.get(name, name != election.name) for name in election.lags_ms)
-
-    def _compare_with_standbys(self, loop: DirectoryLoop, elapsed_ms: int) -> str:
-        """Return a reason to resign if a standby could serve more nodes."""
-        state = loop.machine.state
-        served = {
-            strip_public_key(state.nodes[name].address): state.links.get(name)
-            for name in state.node_due
-            if not does_node_report_component_failure(state, name, Part.INBOUND)
-        }
-        self._claims.confirm({node for node, link in served.items() if link and link.ready})
-        self._comparison.update(served.keys(), self._election.reach, elapsed_ms)
-        standby = self._comparison.find_better_standby()
-        return standby and (
-            f"the standby {standby} reaches more nodes; broken links: "
-            + ", ".join(self._list_broken_links(loop))
-        )
 
     def _list_broken_links(self, loop: DirectoryLoop) -> list[str]:
         nodes = loop.machine.state.nodes.values()
@@ -367,16 +319,6 @@ class ElectedDirectory:
             for node, standby in self._comparison.list_broken_links()
             if not standby or loop.greets_standbys.get(names.get(node, ""))
         ]
-
-    def _check_for_absent_nodes(self, loop: DirectoryLoop) -> str:
-        """Return a reason to resign if all leases have expired before any node arrived.
-
-        Older nodes do not learn the standbys, and may know only the previous leader.
-        """
-        leases = loop.machine.state.node_due
-        if leases.items() - self._absent_nodes.items():
-            self._absent_nodes = {}
-        return "" if leases or not self._absent_nodes else "no node has reached this leader"
 
     def _open_server_transport(
         self, kind: type[W], store_id: str, allowlist: Allowlist | None

@@ -7,11 +7,26 @@ nodes, and under a lasting partition the handovers end. Nodes are named by their
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+from pinfold.core.directory.records.health import does_node_report_component_failure
+from pinfold.core.directory.state import DirectoryConfig, DirectoryState
+from pinfold.core.reports import Part
+from pinfold.loops import POLL_MS_MAX
+from pinfold.transport.keys import strip_public_key
+
+if TYPE_CHECKING:
+    from pinfold.backends.metadata.election import Election
 
 PATIENCE_MS: Final = 4_000
 """How long a difference must last. A standby takes up to 3 s to notice that a node has stopped."""
 RETRY_MS: Final = 600_000
+COMPARE_MS: Final = 100
+IDLE_LEASES: Final = 5
+"""A leader with no live nodes resigns after receiving no message for this many node leases.
+
+It stays if every standby reports that it reaches no node either.
+"""
 
 
 class ReachComparison:
@@ -70,3 +85,77 @@ class Claims:
         for node in self.nodes:
             self._failures[node] = self._failures.get(node, (0, 0))[0] + 1, now_ms
         self.nodes = frozenset()
+
+
+class Tenure:
+    """One term of a leader, which it ends if a standby would serve the nodes better.
+
+    Elapsed times are capped, so that a stall of this process does not count as a broken link.
+    """
+
+    def __init__(
+        self,
+        election: Election,
+        claims: Claims,
+        config: DirectoryConfig,
+        state: DirectoryState,
+        now_ms: int,
+    ) -> None:
+        self.comparison = ReachComparison()
+        self._election = election
+        self._claims = claims
+        self._node_lease_ms = config.node_lease_ms
+        self._first_leases = dict(state.node_due)
+        """The leases that the term began with, until the first node reaches this leader."""
+        self._inputs: int | None = None
+        self._idle_budget_ms = 0
+        self._checked_ms = now_ms
+        self._compared_ms = now_ms
+
+    def find_reason_to_yield(self, state: DirectoryState, inputs: int, now_ms: int) -> str:
+        """Return why the leader must resign now, or "". `inputs` counts the term's messages."""
+        reason = self._check_for_silence(state, inputs, now_ms)
+        if self._first_leases and inputs:
+            reason = reason or self._check_for_absent_nodes(state)
+        if not (reason and self._may_standby_reach_nodes()):
+            reason = self._compare_with_standbys(state, now_ms)
+        if reason:
+            self._claims.on_yield(now_ms)
+        return reason
+
+    def _check_for_silence(self, state: DirectoryState, inputs: int, now_ms: int) -> str:
+        self._idle_budget_ms -= min(POLL_MS_MAX, now_ms - self._checked_ms)
+        self._checked_ms = now_ms
+        if inputs != self._inputs:
+            self._inputs = inputs
+            self._idle_budget_ms = self._node_lease_ms * (1 if state.node_due else IDLE_LEASES)
+        return "no node or client reaches this directory" if self._idle_budget_ms < 0 else ""
+
+    def _check_for_absent_nodes(self, state: DirectoryState) -> str:
+        """Return a reason to resign if all leases have expired before any node arrived.
+
+        Older nodes do not learn the standbys, and may know only the previous leader.
+        """
+        if state.node_due.items() - self._first_leases.items():
+            self._first_leases = {}
+        return "" if state.node_due or not self._first_leases else "no node has reached this leader"
+
+    def _may_standby_reach_nodes(self) -> bool:
+        election = self._election
+        return any(election.reach.get(name, name != election.name) for name in election.lags_ms)
+
+    def _compare_with_standbys(self, state: DirectoryState, now_ms: int) -> str:
+        """Return a reason to resign if a standby could serve more nodes."""
+        elapsed_ms = now_ms - self._compared_ms
+        if elapsed_ms < COMPARE_MS:
+            return ""
+        self._compared_ms = now_ms
+        served = {
+            strip_public_key(state.nodes[name].address): state.links.get(name)
+            for name in state.node_due
+            if not does_node_report_component_failure(state, name, Part.INBOUND)
+        }
+        self._claims.confirm({node for node, link in served.items() if link and link.ready})
+        self.comparison.update(served.keys(), self._election.reach, min(elapsed_ms, POLL_MS_MAX))
+        standby = self.comparison.find_better_standby()
+        return standby and f"the standby {standby} reaches more nodes"
