@@ -41,6 +41,7 @@ EXTENDED_TESTS = (
     "tests/loops/test_takeover.py",
     "tests/model_based/test_arbitrary_messages.py",
     "tests/model_based/test_cluster_model.py",
+    "tests/model_based/test_election_model.py",
     "tests/model_based/test_slot_reuse.py",
     "tests/transport/test_zmq_unknown_peers.py",
 )

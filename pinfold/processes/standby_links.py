@@ -3,7 +3,8 @@
 Nodes stay connected to every standby, and each standby connects back and publishes in etcd which
 nodes it reaches. The leader resigns when a standby has reached more nodes than it serves for 4 s.
 In an election, the standby with the most nodes has a head start of a third of `etcd.lease`. On a
-tie the leader stays, so directories do not trade places. Clients have no vote.
+tie the leader stays, so directories do not trade places. Clients have no vote. The leader may
+overlook a standby whose `etcd.lease` is longer than its own, because that one reports less often.
 
 If a directory takes over and then cannot serve a node that it reached, it leaves that node out of
 its count for ten minutes. That time doubles with each further failure.

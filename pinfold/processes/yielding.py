@@ -66,15 +66,23 @@ class Claims:
         self.nodes: frozenset[str] = frozenset()
         self._failures: dict[str, tuple[int, int]] = {}
         """For each node, the number of failed claims and the time of the last."""
+        self._listening_since_ms: int | None = None
+        """When this directory last became a standby, which begins without any handshake."""
 
     def update(self, reachable: frozenset[str], now_ms: int) -> None:
+        if self._listening_since_ms is None:
+            self._listening_since_ms = now_ms
+        has_heard_all = now_ms - self._listening_since_ms > PATIENCE_MS
         withheld = []
         for node, (count, failed_ms) in list(self._failures.items()):
-            if node not in reachable and now_ms - failed_ms > PATIENCE_MS:
+            if node not in reachable and has_heard_all:
                 del self._failures[node]  # the handshakes show this fault, and will show its end
             elif now_ms - failed_ms < RETRY_MS << count - 1:
                 withheld.append(node)
         self.nodes = reachable.difference(withheld)
+
+    def on_elected(self) -> None:
+        self._listening_since_ms = None
 
     def confirm(self, ready: Set[str]) -> None:
         """Record the nodes that have fully joined this leader."""
@@ -101,6 +109,7 @@ class Tenure:
         state: DirectoryState,
         now_ms: int,
     ) -> None:
+        claims.on_elected()
         self.comparison = ReachComparison()
         self._election = election
         self._claims = claims
