@@ -61,6 +61,9 @@ class Operations:
         self._call(Do(commands.DrainRuns(on=False)))
         self._put_chunks(self._node)
         self._wait_until(lambda: self._world.model.view.runs)
+        # The metadata keeps this response, which names the run, until that client's next command.
+        again = self._run.add_new_content(PutGroup(self._specs[-1], ()), 0)
+        self._run.submit_call(CLIENTS[1], again, WAIT_MS)
 
     def use_chunks(self) -> None:
         chunks = tuple([spec.group for spec in self._specs])
