@@ -1,7 +1,7 @@
 """Runs, broken links and shutdowns really meet recoveries, and their checks can fail."""
 
 from collections import Counter
-from itertools import product
+from itertools import product, takewhile
 
 from pinfold.core import commands, events, reports
 from pinfold.core.client import rpc
@@ -15,7 +15,7 @@ from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.run import PROFILES, Failure, make_initial_steps, run_simulation
 
 ROOMY = ClusterShape(nodes=3, dram=32, ssd=32, groups=99)
-SEQUENCES = [("sequence", (dice,)) for dice in range(12)]
+SEQUENCES = [("sequence", (dice,)) for dice in range(80)]
 
 
 def simulate_steps(steps, shape=ROOMY):
@@ -33,12 +33,17 @@ def observe_steps(monkeypatch, machine, observe):
 
 
 def test_sequences_combine_each_condition_with_each_recovery():
-    run = simulate_steps(SEQUENCES)
-    assert not isinstance(run, Failure), run.error
     recoveries = "restarts", "restores", "downgrades"
     conditions = "with runs", "with a cut link", "after a shutdown"
     wanted = {" ".join(pair) for pair in product(recoveries, conditions)}
-    assert {*wanted, "downgrades completed"} <= run.faults.keys()
+    wanted.add("downgrades completed")
+
+    def generate_steps(run):
+        return takewhile(lambda _: wanted - run.world.counts.by_name.keys(), SEQUENCES)
+
+    run = run_simulation(0, ROOMY, generate_steps)
+    assert not isinstance(run, Failure), run.error
+    assert wanted <= run.faults.keys()
 
 
 def test_stream_reports_change_how_clients_transfer(monkeypatch):

@@ -78,7 +78,8 @@ def _make_purge(filters: str, bystander: str) -> Feature:
 def _make_restore(source: str) -> Feature:
     restore = f"call Send('directory/0', Restart('{source}', restore=True)) -> ok"
     forgets_purges = "" if source == "current" else "BadRequest"
-    causes = f"{NODE_LOSS} SessionEnded {forgets_purges}"
+    forgets_nodes = "UnknownNode" if source == "blank" else ""
+    causes = f"{NODE_LOSS} SessionEnded {forgets_purges} {forgets_nodes}"
     return Feature((restore,), causes=causes)
 
 
@@ -198,7 +199,7 @@ CONDITIONS: Final = {
     "run": Feature(
         (
             f"call Evict(g) -> ok {HOLD} ?AlreadyEvicting ?MoveInProgress",
-            f"call {PUT_RUN} -> ok {WRITE}",
+            f"call {PUT_RUN} -> ok {WRITE} ?UnknownNode",
         ),
         (f"call GetGroup(h) -> ok {READ}",),
         "?UnknownGroup ?NotSealed ?Unreadable",
