@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
-from typing import Any
+from socket import MSG_PEEK
+from typing import Any, Final
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
@@ -34,6 +36,8 @@ from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
 from pinfold.transport.reactor import ConnectionKey, Reactor
 from pinfold.transport.resolver import DnsLookup, Resolver
 from pinfold.transport.sockets import Dealer
+
+GREETING_MS: Final = 750
 
 
 class Dialer(Reactor):
@@ -144,7 +148,9 @@ class Dialer(Reactor):
                 and now_ms - link.direct_since_ms >= self.limits.plain_ms
             ):
                 self._fall_back_to_zmq(link, dealer)
-            elif link.direct is not None and link.direct.is_unresponsive:
+            elif link.direct is not None and (
+                link.direct.is_unresponsive or self._is_mute(link, link.direct, now_ms)
+            ):
                 link.direct.is_closed = True
                 self._read_direct_socket(link, dealer, link.direct)
             self._send_hello(link, dealer, now_ms)
@@ -154,6 +160,15 @@ class Dialer(Reactor):
                     dealer.connect_to(link.lookup.address)
             if now_ms - link.last_used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
                 self._drop_link(link)
+
+    def _is_mute(self, link: Link, pipe: Pipe, now_ms: int) -> bool:
+        """Return whether something other than the server seems to have accepted a direct socket."""
+        is_awaited = link.expects_greeting and pipe.is_tcp and pipe.awaits_first_bytes
+        if not is_awaited or now_ms - link.direct_since_ms < GREETING_MS:
+            return False
+        with suppress(OSError):  # this process may have been too busy to read the greeting
+            return not pipe.socket.recv(1, MSG_PEEK)
+        return True
 
     def _on_dns_resolved(self) -> None:
         """Make the connection timers run at once. The DNS thread calls this after a lookup."""
@@ -400,6 +415,7 @@ class Dialer(Reactor):
             if message.standby:
                 self._fail_link(link, dealer, LinkState.SILENT)
             elif link.on_welcome(message.nonce, self._now_ms):
+                link.expects_greeting = message.greets_direct_sockets
                 link.offered_sockets = message.local_sockets
                 if link.server_name == link.endpoint or not self.dials_aliases:
                     link.is_obsolete = envelope.source != link.endpoint

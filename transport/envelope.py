@@ -105,6 +105,8 @@ class Welcome:
     streams: StreamOffer | None = added_field(None)
     local_sockets: tuple[LocalSocket, ...] = added_field(())
     """The server's Unix sockets, the preferred one first. Release 0.5 sends only `near`."""
+    greets_direct_sockets: bool = added_field(False)
+    """Whether the server starts each direct TCP socket with a `Probe`. Release 0.5 does not."""
 
 
 @define

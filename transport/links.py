@@ -58,6 +58,8 @@ class Link:
         self.local_socket: LocalSocket | None = None
         """The Unix socket to which `direct` is connected, or None."""
         self.direct_since_ms = 0
+        self.expects_greeting = False
+        """As `Welcome.greets_direct_sockets`."""
         self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""
         self.streams: StreamAddress | None = None

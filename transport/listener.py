@@ -425,6 +425,8 @@ class Listener(Dialer):
         pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_HEADER_BYTES
         if self._may_map_memory(inbound.identity, pipe):
             pipe.share_memory(self._memory)
+        if pipe.is_tcp:
+            pipe.send(self._encode_control_message(Probe(), inbound.outbox.version))
         inbound.direct = pipe
         pipe.owns_payloads = True
         self._selector.unregister(pipe.fd)
@@ -552,6 +554,7 @@ class Listener(Dialer):
             nonce = "" if self.standby else nonce
             welcome = Welcome(nonce, directories=self._directories, standby=self.standby)
             self._offer_direct_sockets(welcome)
+            welcome.greets_direct_sockets = True
             welcome.streams = self._make_stream_offer(inbound) if inbound else None
             self._send_control_message(routing_id, welcome)
             return False
@@ -585,6 +588,9 @@ class Listener(Dialer):
         self.counters.rejections += 1
         self._send_control_message(routing_id, reject)
 
+    def _encode_control_message(self, control: Control, version: int) -> bytes:
+        return bytes(encode_message(control, self.name, store=self.store_id, version=version)[0])
+
     def _send_control_message(self, routing_id: bytes, control: Control) -> bool:
         """Send a control message on one connection. Return False if the connection is gone.
 
@@ -593,10 +599,7 @@ class Listener(Dialer):
         inbound = self._inbound.find_by_routing_id(routing_id)
         version = self._batch_version if inbound is None else inbound.outbox.version
         try:
-            self._router.send(
-                routing_id,
-                bytes(encode_message(control, self.name, store=self.store_id, version=version)[0]),
-            )
+            self._router.send(routing_id, self._encode_control_message(control, version))
         except NoRoute:
             return False
         return True

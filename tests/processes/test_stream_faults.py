@@ -17,6 +17,7 @@ from pinfold.core.ids import NO_COPY
 from pinfold.core.requests import Read, Write
 from pinfold.loops.streams import jobs
 from pinfold.loops.streams.node import CLIENT_STREAMS_MAX
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport import streams
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.channel import LARGE_FRAME_BYTES
@@ -24,7 +25,7 @@ from pinfold.transport.envelope import RunItem
 from pinfold.transport.frames import POOL_BYTES
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, Response, Stream, connect_stream
-from tests.support.processes import wait_until
+from tests.support.processes import LONG_LEASE, wait_until
 from tests.support.stream_fuzzer import fuzz, read_memory_bytes
 from tests.support.streams import (
     Middlebox,
@@ -80,6 +81,17 @@ def test_broken_stream_costs_one_retry(cluster, middlebox, caplog, step, fault, 
         assert cluster.nodes["n1"].endpoint not in cache._loop.machine.state.breakers
         assert f"at port {middlebox.listener.getsockname()[1]}" in caplog.text
         assert ("no response to" in caplog.text) == (fault == "silence")
+
+
+def test_silent_port_of_a_cluster_without_keys_is_avoided(stack, middlebox):
+    """Such a cluster also sends its messages through that port."""
+    values = {"node.dram": "16MiB", "node.ssd": "0", "directory.node_lease": LONG_LEASE}
+    cluster = stack.enter_context(LocalCluster(ClusterOptions(("n1",), values=values, stores=())))
+    middlebox.break_streams("silence", after_bytes=0)
+    with pinfold.connect(cluster.endpoint, timeout_ms=30_000) as cache:
+        cache.put_cache(key := make_key(), [bytes(MIB)])
+        assert cache.get_cache(key).data[0] == bytes(MIB)
+    assert middlebox.broken >= 3
 
 
 def test_streams_resume_after_a_fault(cluster, middlebox):
