@@ -13,6 +13,7 @@ from attrs import NOTHING, evolve, fields
 from pinfold.core import commands, requests
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.client import calls
+from pinfold.core.client.get import needs_pin
 from pinfold.core.directory.handlers.queries import AWAIT_CONDITIONS
 from pinfold.core.directory.records.members import resolve_chunk
 from pinfold.core.events import PeerReturned
@@ -172,7 +173,10 @@ class Draw:
         elif kind is calls.GetGroup:
             routes = {route.group: route for route in self.values["route"]}
             op = self.build(kind, hint=routes.get(SPECS[self.number].group))
-            run.submit_call(client, op, timeout_ms)
+            if op.blocks or needs_pin(op):
+                run.submit_call(client, op, timeout_ms)
+            else:
+                run.submit_load(client, self._extend_to_load(op), timeout_ms)
         elif kind is not calls.ReadRoute or self.values["route"]:
             op = self.build(kind)
             if kind in QUERIES:
@@ -180,6 +184,13 @@ class Draw:
             elif kind in (*BODIES, commands.Batch):
                 op = calls.Do(op)
             run.submit_call(client, op, timeout_ms, self._sometimes_cancel_move)
+
+    def _extend_to_load(self, get: calls.GetGroup) -> calls.GetChunks:
+        """Return a load of a get's group and those behind it, with the same options."""
+        groups = tuple(each.group for each in SPECS[self.number :][: 1 + self.run.calls % 4])
+        hints = tuple(route for route in self.values["route"] if route.group in groups)
+        buffers = (get.buffers,) * len(groups)
+        return calls.GetChunks(groups, get.near, buffers, get.cached_route_only, hints)
 
     def _sometimes_cancel_move(self, outcome: Any) -> None:
         moved = getattr(outcome, "value", None)

@@ -21,6 +21,7 @@ from pinfold.core.client.calls import (
     Do,
     Done,
     Failed,
+    GetChunks,
     GetGroup,
     GotGroup,
     PutDone,
@@ -291,6 +292,15 @@ class Run:
         for item in getattr(body, "items", [body]):
             for held in self.held[client].values():
                 held.releasing |= held.hold in _list_released_holds(item)
+        self._check_shared_memory_reads_not_stale(client, self.world.boots[client])
+        self.pending[self.calls] = self._describe_call(client, op, timeout_ms)
+        number = self.calls
+        future = self.futures[number] = self.world.call(client, number, op, timeout_ms)
+        if isinstance(op, PutGroup):
+            future.add_done_callback(lambda _: mark_buffers_reusable_by_caller(op.data))
+        return number
+
+    def _describe_call(self, client: str, op: Any, timeout_ms: int) -> PendingCall:
         group: Any = getattr(op, "group", None) or getattr(getattr(op, "spec", None), "group", None)
         floor = self.world.durable.model.mark_history(group) if self.world.durable else 0
         if (
@@ -300,15 +310,27 @@ class Run:
         ):
             floor = 0  # a read through a cached route may return older content
         incarnation = self.world.boots[client]
-        self._check_shared_memory_reads_not_stale(client, incarnation)
-        self.pending[self.calls] = PendingCall(
+        return PendingCall(
             client, incarnation, op, self.world.now, timeout_ms, floor, self.seen[client]
         )
-        number = self.calls
-        future = self.futures[number] = self.world.call(client, number, op, timeout_ms)
-        if isinstance(op, PutGroup):
-            future.add_done_callback(lambda _: mark_buffers_reusable_by_caller(op.data))
-        return number
+
+    def submit_load(self, client: str, op: GetChunks, timeout_ms: int) -> None:
+        """Submit a load. Each chunk's result is checked like that of its own get."""
+        if client not in self.world.members:
+            return
+        hints = {hint.group: hint for hint in op.hints}
+        gets = [GetGroup(group, near=op.near, hint=hints.get(group)) for group in op.groups]
+        calls = [self._describe_call(client, get, timeout_ms) for get in gets]
+
+        def check_chunks(outcome: Done | Failed) -> None:
+            results = outcome.value if isinstance(outcome, Done) else [outcome] * len(calls)
+            for call, result in zip(calls, results, strict=True):
+                if isinstance(result, Failed):
+                    self._on_call_failed(call, result)
+                else:
+                    self._on_get_done(call, result)
+
+        self.submit_call(client, op, timeout_ms, check_chunks)
 
     def _check_shared_memory_reads_not_stale(self, client: str, incarnation: int) -> None:
         """Check that a shared-memory read could not return older content than the client has seen.
