@@ -84,7 +84,7 @@ if TYPE_CHECKING or IS_LINUX:
     from pinfold.local import LocalCache
     from pinfold.settings.sources import ConfigError
     from pinfold.transport.base import MisuseError
-    from pinfold.transport.released import shared_buffer
+    from pinfold.transport.released.regions import shared_buffer
 else:
 
     def __getattr__(name):

@@ -139,8 +139,8 @@ MOVED: Final = {
     "pinfold.transport": {
         "landing": "buffers",
         "near": "direct",
-        "regions": "released",
-        "runs": "released",
+        "regions": "released.regions",
+        "runs": "released.runs",
         "virtual": "virtual_time",
     },
     "pinfold.verify": {

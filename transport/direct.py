@@ -29,10 +29,9 @@ from typing import Any, Final
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
-from pinfold.transport.envelope import LocalSocket
+from pinfold.transport.envelope import REGIONS_MAX, LocalSocket
 from pinfold.transport.local_sockets import connect_to_owner
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
-from pinfold.transport.released import REGIONS_MAX
 
 _LENGTH_BYTES: Final = 4
 """Size of the length prefix of each frame."""

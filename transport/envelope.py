@@ -36,6 +36,9 @@ unknown trailing fields.
 OLDEST_VERSION: Final = 8
 """The oldest supported client version. Servers respond to such clients in the old format."""
 
+REGIONS_MAX: Final = 64
+"""Maximum shared memory regions per connection. Blocks in further regions use the socket."""
+
 MAGIC: Final = b"PF"
 PREFIXES: Final = {version: MAGIC + bytes((version, 0)) for version in (OLDEST_VERSION, VERSION)}
 PREFIX: Final = PREFIXES[VERSION]
@@ -165,7 +168,7 @@ def check_block_sizes(item: RunItem, limits: Limits) -> None:
 
 @define
 class WriteRun:
-    """The header of a batch of writes whose raw bytes follow on a direct socket (`released.py`).
+    """The header of a batch of writes whose raw bytes follow on a direct socket (`released/`).
 
     `regions` lists all shared memory regions that the node should keep mapped. The descriptors of
     new regions are attached, in order.

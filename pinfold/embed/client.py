@@ -26,7 +26,7 @@ from pinfold.embed.servers import NodeEndpoint
 from pinfold.embed.views import make_failure
 from pinfold.loops.future import CallFailed, CallFuture
 from pinfold.transport.base import MisuseError
-from pinfold.transport.released import LoopWire
+from pinfold.transport.released.wires import LoopWire
 
 
 class _SteppedLoop(Loop):

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from pinfold.backends.tensors import use_cuda_stream, warn_once_of_failed_pinning
-from pinfold.transport.released import shared_buffer
+from pinfold.transport.released.regions import shared_buffer
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096

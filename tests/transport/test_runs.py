@@ -12,7 +12,7 @@ from pinfold.core.requests import Write
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.released import allocate_new_buffer_per_block
+from pinfold.transport.released.runs import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
     COPY,
@@ -143,7 +143,7 @@ def test_invalid_write_batch_closes_only_its_connection(
 
 @same_host
 def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
-    monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
+    monkeypatch.setattr("pinfold.transport.released.runs.STALL_MS", 100)
     server = wires(ServerWire)
     other = wires(type(client), "client/b")
     server.sink = lambda source, *args: (
