@@ -63,11 +63,12 @@ def test_later_puts_fail_at_once_after_wait_for_space_times_out(world):
     assert world.is_in_state("B", State.LOCAL)
 
 
-def test_drain_behind_a_put_that_times_out_gets_its_tick_at_once(world):
+def test_drain_behind_a_cancelled_put_gets_its_tick_at_once(world):
     world.tick()
     world.step(make_command(world, 0, PUT))
     world.step(make_command(world, 1, commands.Drain(N1)))
-    world.tick(WAIT_MS)
+    world.step(make_command(world, 0, commands.Cancel()))
+    world.tick()
     assert world.state.nodes[N1].draining
     assert world.state.alarm_at == world.state.meta.clock_ms
 
