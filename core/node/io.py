@@ -11,13 +11,11 @@ from __future__ import annotations
 from itertools import islice
 
 from pinfold.core.commands import Spec
-from pinfold.core.node.relaying import start_relayed_read
-from pinfold.core.node.state import find_relay
 from pinfold.core.effects import LoadBlocks, StoreBlocks, VerifyInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import BlocksLoaded, InstanceVerified, WorkFailed
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Peer, Reason, Tier, manifest_hash
+from pinfold.core.ids import NO_COPY, Peer, Reason, Tier, manifest_hash
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import discard_bad_instance, release_retired_instances_not_in_use
 from pinfold.core.node.guards import (
@@ -27,18 +25,20 @@ from pinfold.core.node.guards import (
     list_running_writes,
 )
 from pinfold.core.node.read_counts import (
-    convert_to_whole_reads,
     count_chunks_read,
     list_reported_chunks,
 )
+from pinfold.core.node.relaying import start_relayed_read
 from pinfold.core.node.state import (
     Copy,
+    NodeState,
     OpKind,
     PendingSeal,
     Stage,
     StorageOp,
     find_instance_in_tier,
     find_readable_instance,
+    find_relay,
     get_id_range,
     list_copies_in_range,
     make_block_mask,
@@ -60,6 +60,8 @@ from pinfold.core.runs import count_chunk_starts
 
 SCRUB_BATCH = 1_024
 """The most copies that one step adds to the scrub queue, or skips in it."""
+SCRUB_BYTES = 16 << 20
+"""A run is scrubbed in parts of this size, because clients' reads wait for a part's buffers."""
 
 
 def has_invalid_blocks(blocks: tuple[int, ...], count: int) -> bool:
@@ -618,15 +620,31 @@ def scrub_next_copy(ctx: StepContext) -> None:
     if any(op.kind is OpKind.LOAD and not op.client for op in state.ops.values()):
         return
     for copy_id, always in list(islice(state.scrub_queue.items(), SCRUB_BATCH)):
-        del state.scrub_queue[copy_id]
         copy = state.copies.get(copy_id)
         if (
             copy is not None
             and copy.condition is Condition.VERIFIED
             and (always or not copy.checksums)
         ):
-            start_load(ctx, copy, Peer(""), "", tuple(range(len(copy.spec.sizes))))
+            start_load(ctx, copy, Peer(""), "", _take_blocks_to_scrub(state, copy))
             return
+        del state.scrub_queue[copy_id]
+
+
+def _take_blocks_to_scrub(state: NodeState, copy: Copy) -> tuple[int, ...]:
+    """Return a copy's next blocks. With its last ones, it leaves the scrub queue."""
+    sizes = copy.spec.sizes
+    resumed, next_block = state.scrub_resume
+    start = next_block if resumed == copy.id else 0
+    stop = len(sizes)
+    if copy.spec.members and copy.checksums:
+        stop = min(stop, start + max(1, SCRUB_BYTES // max(1, *sizes)))
+    if stop < len(sizes):
+        state.scrub_resume = (copy.id, stop)
+    else:
+        state.scrub_resume = (NO_COPY, 0)
+        del state.scrub_queue[copy.id]
+    return tuple(range(start, stop))
 
 
 def _discard_instance_and_retry_read(

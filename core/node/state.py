@@ -159,7 +159,7 @@ class NodeConfig:
     request_blocks_max: int = 1_024
     """Maximum blocks in one read or write request."""
     read_back_ms: int = 100
-    """Pause between two copies during background checksum verification."""
+    """Pause after each copy, or 16 MiB of a run, during background checksum verification."""
     scrub_ms: int = 86_400_000
     """Interval between scrubs, which verify all file-backed copies to detect corruption early. 0
     disables scrubbing.
@@ -535,6 +535,8 @@ class NodeState:
     """False once the directory has had nothing to evict for the flush, or has not responded."""
     scrub_read_at: int = soft(0)
     scrub_at: int = soft(0)
+    scrub_resume: tuple[CopyId, int] = soft((NO_COPY, 0))
+    """The run that is partly scrubbed, and its next block."""
     started: bool = soft(False)
     fenced: bool = soft(False)
     admission_queue: dict[CopyId, QueuedOrder] = soft(dict)

@@ -23,6 +23,7 @@ from urllib.parse import quote
 from pinfold.backends.tiers.executor import get_copy_id_for_completion
 from pinfold.core.answers import Holder, Located, count_chunks
 from pinfold.core.commands import Command, Locate
+from pinfold.core.directory.records import members
 from pinfold.core.directory.records.quotas import quota_of, record_limit_of
 from pinfold.core.directory.records.table import MOVING
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, GroupRecord, Hold
@@ -295,6 +296,7 @@ class DirectoryStats(Stats):
             "under_replicated": sum(map(len, state.under_replicated)),
             "unreachable_chunks": state.unreachable_chunks,
         }
+        values["chunks"] = members.count_chunks(state)
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
         values |= {f"failing.{part}.{name}": 1 for part, name in _iter_failing_parts(state)}
         values["misses"] = values.get("misses", 0) + state.counters.get("pins_missed", 0)

@@ -308,6 +308,7 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
     ),
     "Capacity and usage": (
         _make_gauge("groups", _DIRECTORY_ONLY, "process.groups", "Groups in the directory."),
+        _make_gauge("chunks", _DIRECTORY_ONLY, "process.chunks", "Chunks in those groups."),
         _make_gauge(
             "unreachable_chunks",
             _DIRECTORY_ONLY,

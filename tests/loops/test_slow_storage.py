@@ -12,12 +12,13 @@ from pinfold.client import chains
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup, PutGroup
 from pinfold.core.directory.invariants import check_all
+from pinfold.core.directory.records import capacity
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.driver import Driver
 from pinfold.core.effects import CloneInstance, ListStore
 from pinfold.core.events import WorkFailed
-from pinfold.core.ids import Reason, Tier, group_id
+from pinfold.core.ids import Reason, Role, Tier, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.loops.health import DISK, find_storage_medium
 from pinfold.transport.inproc import Faults
@@ -269,6 +270,23 @@ def test_prompts_longer_than_the_nodes_load_as_a_pipeline():
     assert cluster.load(prompts[0] + prompts[1]) == 384
     assert cluster.now - began < 384 * cluster.latency_ms / 10
     assert cluster.state.counters["prefetches"] < 1.1 * 384
+
+
+@pytest.mark.parametrize("work", ["load", "spill", "drain"])
+def test_background_transfers_are_limited_in_bytes(monkeypatch, work):
+    cluster = Cluster(nodes=1, low=900)
+    stored = cluster.put_in_store(8)
+    monkeypatch.setattr(capacity, "TRANSFER_SLOTS_MAX", 2)
+    cluster.hung = cluster.on_all_nodes(STORE)
+    if work == "load":
+        cluster.find(stored)
+    for _ in range(80 if work == "spill" else 8):
+        cluster.put(cluster.make_prompt(1))
+    if work == "drain":
+        cluster.run([Do(commands.Drain("n1"))])
+    cluster.advance(100)
+    copies = [copy for each in cluster.state.copies.values() for copy in each]
+    assert sum(copy.role is Role.INCOMING for copy in copies) == 2
 
 
 def fill_at_ratio(ratio, chunks=12, prompts=36, **options):

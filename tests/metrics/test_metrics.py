@@ -56,6 +56,7 @@ pinfold_answer_seconds
 pinfold_balancing_total action
 pinfold_broken_link link
 pinfold_chunk_hits_total tier
+pinfold_chunks
 pinfold_commit_seconds
 pinfold_copies_rotten_total
 pinfold_disk_errors_total
@@ -219,6 +220,7 @@ def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: C
     written = [
         "commit_seconds",
         "groups",
+        "chunks",
         "tier_used_bytes",
         "storage_seconds",
         "sent_bytes_total",

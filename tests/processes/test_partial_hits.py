@@ -3,11 +3,13 @@
 import pytest
 
 from pinfold import CallFailed, Tier, connect
+from pinfold.metrics.latency import compute_hit_rate
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
-from tests.support import partial_hits
+from tests.support import partial_hits, prompts
 from tests.support.partial_hits import load, make_blocks, store_run
 from tests.support.processes import wait_until
+from tests.support.prompts import make_chain
 
 pytestmark = pytest.mark.processes
 
@@ -62,3 +64,22 @@ def test_hung_store_fails_its_reads_and_delays_no_other():
             assert load(cache, local[:2]) == {Tier.SSD}
         wait_until(lambda: cache.find_prefix(stored[:2]), "the store is readable")
         load(cache, stored)
+
+
+@pytest.mark.parametrize("tenant", ["t", "other"], ids=["shared memory", "transport"])
+def test_hits_inside_a_run_count_as_chunks(tenant):
+    values = partial_hits.VALUES | {
+        "node.tenant": tenant,
+        "node.ssd": "160MiB",
+        "node.heartbeat": "100ms",
+    }
+    with (
+        LocalCluster(ClusterOptions(("n1",), values=values)) as cluster,
+        connect(cluster.endpoint) as cache,
+    ):
+        keys = make_chain(8)
+        assert cache.find_prefix(keys) == 0
+        prompts.store(cache, keys, run=8)
+        for _ in range(4):
+            assert prompts.load(cache, keys[2:]) == 6
+        wait_until(lambda: compute_hit_rate(cluster.figures()) == 0.75, "24 hits follow 8 misses")

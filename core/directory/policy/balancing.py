@@ -233,21 +233,22 @@ def _plan_replicas(
 def _run_planned_tasks(ctx: StepContext) -> None:
     """Start a batch of tasks in order, with at most `TRANSFERS_MAX` transfers in flight."""
     state = ctx.state
-    running = 0
+    running: list[GroupId] = []
     for (group_id, node), task in list(
         islice(state.balancing.items(), ctx.config.housekeeping_items)
     ):
         if task == DROP:
             _drop_unneeded_replica(ctx, group_id, node)
         elif task != RUNNING and (
-            running >= TRANSFERS_MAX or not _start_transfer(ctx, group_id, node, task)
+            not capacity.can_add_transfer(state, running, TRANSFERS_MAX)
+            or not _start_transfer(ctx, group_id, node, task)
         ):
             break
         if any(
             copy.node == node and copy.role is INCOMING for copy in state.copies.get(group_id, ())
         ):
             state.balancing[group_id, node] = RUNNING
-            running += 1
+            running.append(group_id)
         else:
             del state.balancing[group_id, node]
             # Delay the next round until the read rates reflect this change.

@@ -27,9 +27,8 @@ def has_drain_work(state: DirectoryState, config: DirectoryConfig, node: Node) -
     has not examined since a record, hold or node last changed.
     """
     copy_count = len(state.copies_at.get(node.name, ())) if node.draining and node.alive else 0
-    return (
-        state.futile_visits.get(node.name, 0) < copy_count
-        and len(state.moves.get(node.name, ())) < config.drain_moves_max
+    return state.futile_visits.get(node.name, 0) < copy_count and capacity.can_add_transfer(
+        state, state.moves.get(node.name, ()), config.drain_moves_max
     )
 
 

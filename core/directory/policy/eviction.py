@@ -214,7 +214,7 @@ def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool
         window = capacity.get_transfer_window(state, source, config.spill_moves_max)
         if not (
             spills
-            and len(state.moves.get(source, ())) < window
+            and capacity.can_add_transfer(state, state.moves.get(source, ()), window)
             and _spill_victim(ctx, group, source)
         ):
             if spills and missing <= 0:

@@ -2,9 +2,9 @@
 
 Prefetches are hints: losing one costs only latency. Loads that readers wait for start before them.
 
-Each node runs up to 32 loads, in at most a quarter of its space, so a prompt may be larger than the
-nodes. A node starts with 4 loads and 4 spills at a time, adds more while they take under 1 s, and
-runs fewer when they take over 2 s.
+Each node runs up to 32 loads, in at most 1 GiB and a quarter of its space, so a prompt may be
+larger than the nodes. A node starts with 4 loads and 4 spills at a time, adds more while they take
+under 1 s, and runs fewer when they take over 2 s.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ def _start_load(ctx: StepContext, group_id: GroupId, near: NodeName, queued: int
     room = {
         name: min(
             capacity.get_transfer_window(state, name, IN_FLIGHT_MAX),
-            max(1, node.capacity // 4 // slots),
+            max(1, min(node.capacity // 4, capacity.TRANSFER_SLOTS_MAX) // slots),
         )
         - state.loading.get(name, 0) // slots
         for name, node in state.nodes.items()

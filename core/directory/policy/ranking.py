@@ -89,7 +89,7 @@ def make_eviction_candidate(state: DirectoryState, group: Group) -> Candidate:
         access.uses,
         group.created,
         spec.ttl_ms,
-        spec.recompute_cost,
+        spec.recompute_cost * len(spec.chunks),  # a run's spec has the cost of one chunk
         spec.priority,
         0,
         len(state.copies[group.id]) - 1,

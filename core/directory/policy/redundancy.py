@@ -217,7 +217,7 @@ def repair_group(ctx: StepContext, group: Group, *, may_copy: bool = True) -> Re
         or INCOMING in [copy.role for copy in state.copies[group.id]]
     ):
         return Repair.PENDING
-    if len(state.repairing) >= ctx.config.drain_moves_max:
+    if not capacity.can_add_transfer(state, state.repairing, ctx.config.drain_moves_max):
         return Repair.BLOCKED
     target = source and _choose_node_for_copy(ctx, group, source)
     if not target or (

@@ -7,6 +7,7 @@ state. The next `Tick` then evicts.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from pinfold.core.commands import Spec
@@ -15,7 +16,7 @@ from pinfold.core.directory.records import health, quotas
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import SLOT_BYTES, NodeName, Tier
+from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Tier
 from pinfold.core.limits import THROTTLED
 from pinfold.core.reports import Part, TierFill
 
@@ -226,6 +227,19 @@ def can_spill(ctx: StepContext, location: NodeName) -> bool:
 TRANSFERS_AT_FIRST = 4
 TRANSFERS_MAX = 32
 TRANSFER_MS: Final = 2_000
+TRANSFER_SLOTS_MAX: Final = 2**30 // SLOT_BYTES
+"""No further background transfer of one kind starts while this much is in flight.
+
+The limits that count groups would allow 16 GiB of runs, which miss their deadlines together.
+"""
+
+
+def can_add_transfer(state: DirectoryState, running: Collection[GroupId], limit: int) -> bool:
+    """Return whether `running` transfers are below `limit` groups and `TRANSFER_SLOTS_MAX`."""
+    if len(running) >= limit:
+        return False
+    slots = [copies[0].slots for group in running if (copies := state.copies.get(group))]
+    return sum(slots) < TRANSFER_SLOTS_MAX
 
 
 def adapt_transfer_window(ctx: StepContext, node: NodeName, took_ms: int) -> None:

@@ -30,6 +30,12 @@ def list_entries(ctx):
     return list(ranking.compute_eviction_index_entries(ctx.state, ctx.config, ctx.state.groups[A]))
 
 
+def test_recompute_cost_of_a_run_is_that_of_its_chunks():
+    state = make_context_with_group(N1, recompute_cost=12).state
+    run = evolve(state.groups[A], spec=evolve(state.groups[A].spec, members=(A, B)))
+    assert ranking.make_eviction_candidate(state, run).recompute_cost == 24
+
+
 def test_candidate_has_the_statistics_and_hints_of_its_group():
     ctx = make_context_with_group(N1, N2, ttl_ms=11, recompute_cost=12, priority=13, parent=B)
     expected = Candidate(A, 2, 7, 100, 3, 5, 11, 12, 13, locality=1, parent=B, value=40)

@@ -478,6 +478,20 @@ def test_running_scrub_pass_queues_its_next_batch_of_files(
     assert take_outputs(ctx) == []
 
 
+def test_run_is_scrubbed_in_parts(monkeypatch):
+    ctx = make_context()
+    copy = add_copy(ctx, C1, SSD, blocks=5)
+    ctx.set_copy_record(evolve(copy, spec=evolve(copy.spec, members=(copy.spec.group,) * 5)))
+    add_copy(ctx, C2, SSD, blocks=3)
+    monkeypatch.setattr(io, "SCRUB_BYTES", 2 * max(copy.spec.sizes))
+    ctx.state.scrub_queue = {C1: True, C2: True}
+    for _ in range(5):
+        ctx.state.scrub_read_at = 0
+        ctx.state.ops.clear()
+        io.scrub_next_copy(ctx)
+    assert [load.blocks for load in take_outputs(ctx)] == [(0, 1), (2, 3), (4,), (0, 1, 2)]
+
+
 def test_scrub_pass_without_files_still_pauses_between_batches():
     ctx = make_readable({"read_back_ms": 7})
     ctx.state.scrub_passes = {1: (NO_COPY, CopyId(1, 1, 0)), 0: (NO_COPY, C1)}
