@@ -14,6 +14,7 @@ import stat
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from pathlib import Path
 from threading import Lock
@@ -34,6 +35,19 @@ READAHEAD_BYTES_MIN: Final = 256 * 2**10
 FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
 """Owner-only permissions, because the cached data reveals users' prompts."""
+
+
+_may_read_ahead: Final = ContextVar("may_read_ahead", default=True)
+
+
+@contextmanager
+def disable_readahead() -> Iterator[None]:
+    """Keep the kernel from reading more than this thread requests from the files that it opens."""
+    token = _may_read_ahead.set(False)
+    try:
+        yield
+    finally:
+        _may_read_ahead.reset(token)
 
 
 @cache
@@ -256,12 +270,15 @@ class Files:
                 return
             fd = os.open(self._path_of(name), os.O_RDONLY | os.O_CLOEXEC)
             try:
+                if not _may_read_ahead.get():
+                    with suppress(OSError):
+                        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
                 yield partial(self._read_exactly, fd, name)
             finally:
                 os.close(fd)
 
     def _read_exactly(self, fd: int, name: str, offset: int, length: int) -> bytes:
-        if length >= READAHEAD_BYTES_MIN and offset:
+        if length >= READAHEAD_BYTES_MIN and offset and _may_read_ahead.get():
             # Read the preceding byte first, so that the kernel detects sequential access and reads
             # ahead, which is twice as fast.
             os.pread(fd, 1, offset - 1)

@@ -5,15 +5,19 @@ Each object is named after its copy ID.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from pinfold.backends.tier import TierFull, TierLost
 from pinfold.backends.tiers import fence
-from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.files import Files, disable_readahead
 from pinfold.backends.tiers.filetier import parse_file_name
 from pinfold.backends.tiers.shared import SharedStore
+from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId
+from pinfold.core.requests import Payload
 
 
 class RemoteDirectoryStore(SharedStore):
@@ -53,6 +57,13 @@ class RemoteDirectoryStore(SharedStore):
                 except TierLost:
                     continue  # deleted or renamed after the names were listed
         return total
+
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
+        # Readahead would at least double the bytes of a short hit on a run.
+        with disable_readahead() if spec.members else nullcontext():
+            return super().load(instance, spec, blocks)
 
     def fence(self, shard: int, term: int) -> None:
         """Block deletions by terms before `term` (see `FencedStore`)."""

@@ -25,7 +25,7 @@ from pinfold.backends.tier import (
 )
 from pinfold.backends.tiers import fence
 from pinfold.backends.tiers.blockfile import BlockFileHeader, FileLayout, compute_file_layout
-from pinfold.backends.tiers.files import MARK_NAME, Files
+from pinfold.backends.tiers.files import MARK_NAME, Files, disable_readahead
 from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_name
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -213,7 +213,7 @@ class SharedStore(FileTier):
             self._run_headers[copy] = cached
             if len(self._run_headers) > RUN_HEADERS_MAX:
                 del self._run_headers[next(iter(self._run_headers))]
-        with cached.lock:
+        with cached.lock, disable_readahead():
             cached.header = cached.header or self._read_header(copy)
             return cached.header
 

@@ -1,6 +1,8 @@
 """Loads of a run while it is on its way into DRAM, on real tiers and threads."""
 
+import os
 from contextlib import contextmanager
+from pathlib import Path
 from threading import Event
 
 import pytest
@@ -149,3 +151,15 @@ def test_purge_neither_waits_for_nor_erases_an_arrived_run(bench):
     bench.wait_for(1)
     bench.dram.erase_freed()
     assert bench.dram.verify(bench.target, bench.run.spec, bench.run.manifest) == bench.run.manifest
+
+
+@pytest.mark.parametrize("bench", ["store"], indirect=True)
+def test_short_hit_causes_no_readahead(bench, tmp_path):
+    def count_device_bytes():
+        return int(Path("/proc/thread-self/io").read_text().partition("read_bytes:")[2].split()[0])
+
+    with next(tmp_path.glob("*.blocks")).open() as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    before = count_device_bytes()
+    bench.tier.load(bench.run.instance, bench.run.spec, (0, 1))
+    assert count_device_bytes() - before < 3 * BLOCK
