@@ -49,6 +49,7 @@ class ArrivingRun:
             if not all(block in self._arrived for block in piece):
                 yield_to_readers()
                 self._bring(piece)
+        self._target.end_exposure(self.clone.target)
         self._target.verify(self.clone.target, spec, self.clone.manifest)
         return tuple([self._arrived[block] for block in blocks])
 
@@ -108,6 +109,7 @@ class ArrivingRun:
             with self._changed:  # the first call creates the instance
                 views, data = self._target.expose(clone.target, clone.spec, piece)
             source.read_unverified(clone.source.copy, clone.spec, views, piece[0])
+            self._target.mark_written(clone.target, piece)
         else:
             checksums, data = source.load(clone.source, clone.spec, piece)
         self._target.write(clone.target, clone.spec, piece, checksums, data)
