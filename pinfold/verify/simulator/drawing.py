@@ -36,8 +36,6 @@ RUN_FIELDS: Final = (
     "head_of",
     "knows_runs",
     "Create.copies",
-    "relay_blocks",
-    "span",
 )
 """These must agree with other fields and calls, so `runs.py` sets them. It also drains runs."""
 BODIES: Final = tuple([kind for kind in get_args(commands.Body) if kind is not commands.DrainRuns])
@@ -131,6 +129,10 @@ class Draw:
             # This draws no random number, so that saved seeds keep their actions.
             given.setdefault("needs_window", self.number % 3 == 0)
             given.setdefault("by_run", self.number % 2 == 0)
+        if kind is commands.Await:
+            given.setdefault("relay_blocks", self.number % 3)
+        if kind is requests.Read:
+            given.setdefault("span", self.number % 3)
         if kind is commands.Evict:
             given.setdefault("for_rewrite", self.number % 6 == 1)
         for field in fields(kind):
