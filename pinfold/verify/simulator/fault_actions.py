@@ -564,7 +564,8 @@ def signal(run: Run, client: int, node: int, dice: int) -> None:
     if process:
         NodeWalk(process.machine, process.now_ms(), Rng(dice)).run()
     send_request_and_hint(run, client, node, dice)
-    report_stream(run, client, node, is_open=dice % 4 > 0)
+    if not run.world.shape.streams:  # simulated streams make their own reports
+        report_stream(run, client, node, is_open=dice % 4 > 0)
 
 
 def report_stream(run: Run, client: int, node: int, *, is_open: bool) -> None:
@@ -681,7 +682,7 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 
-_DRAWN: Final[tuple[Action, ...]] = call, prompt, signal
+_DRAWN: Final[tuple[Action, ...]] = call, prompt, signal, put_runs, branch, drain_runs, sequence
 ACTIONS: Final[dict[str, Action]] = {
     action.__name__: action
     for action in (
