@@ -684,16 +684,7 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 
 _DRAWN: Final[tuple[Action, ...]] = call, prompt, signal, put_runs, branch, drain_runs, sequence
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action
-    for action in (
-        *CLIENT_ACTIONS,
-        *_DRAWN,
-        put_runs,
-        branch,
-        drain_runs,
-        sequence,
-        *FAULT_COUNTERS,
-    )
+    action.__name__: action for action in (*CLIENT_ACTIONS, *_DRAWN, *FAULT_COUNTERS)
 }
 
 
