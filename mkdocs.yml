@@ -27,6 +27,7 @@ nav:
       - docs/embedding.md
       - docs/chaos.md
       - docs/operations/deployment.md
+      - docs/operations/planning.md
       - docs/operations/capacity.md
       - docs/operations/security.md
       - docs/operations/recovery.md

@@ -7,11 +7,13 @@ import shlex
 import signal
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
+from attrs import evolve
 
 from pinfold.cli.common import CliContext, F, pass_cli
+from pinfold.cli.trace_options import MODEL_OPTION, TraceOptions, add_trace_options, check_chunks
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.runs import RECOMMENDED_RUN
@@ -20,6 +22,7 @@ from pinfold.settings.units import format_rounded_size, parse_size_bytes
 if TYPE_CHECKING:
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
     from pinfold.workloads.report import Report
+    from pinfold.workloads.trace import TraceRequest
 
 REQUESTS: Final = 900
 """How many requests the built-in generator makes by default."""
@@ -75,14 +78,15 @@ def parse_capacity_blocks(text: str | None, block_bytes: int, default: int | Non
     return parse_size_bytes(text) // block_bytes
 
 
-MODELS: Final = {"8b": 2 * 2**20, "70b": 5 * 2**20}
-"""KV bytes per 16 tokens: K and V for 32 or 80 layers, 8 heads, head size 128, 2-byte values."""
+def _is_given(option: str) -> bool:
+    source = click.get_current_context().get_parameter_source(option)
+    return source is not click.core.ParameterSource.DEFAULT
 
 
-def _on_model_option(context: click.Context, _: click.Parameter, model: str | None) -> None:
-    """Default the block size to the model's. An explicit --block-bytes takes precedence."""
-    if model is not None:
-        context.default_map = {**(context.default_map or {}), "block_bytes": MODELS[model]}
+def _size_blocks_for_model(values: dict[str, Any], token_bytes: int | None) -> None:
+    """Give a block the payload of 16 tokens. An explicit --block-bytes takes precedence."""
+    if token_bytes and not _is_given("block_bytes"):
+        values["block_bytes"] = 16 * token_bytes
 
 
 def _add_workload_options(command: F) -> F:
@@ -102,7 +106,7 @@ def _add_workload_options(command: F) -> F:
             None,
             "",
             "FILE",
-            "A trace in the Mooncake format, instead of the built-in generator.",
+            "A trace or request log, instead of the built-in generator.",
         ),
         (
             "--seed",
@@ -116,16 +120,7 @@ def _add_workload_options(command: F) -> F:
         command = click.option(
             flag, type=kind, default=default, metavar=metavar, help=text, show_default=shown
         )(command)
-    sizes = click.Choice(tuple(MODELS))
-    model = click.option(
-        "--model",
-        type=sizes,
-        callback=_on_model_option,
-        expose_value=False,
-        is_eager=True,
-        help="Size blocks to hold 16 tokens of this model.",
-    )
-    return model(command)
+    return command
 
 
 def check_report_folder(report: Path | None) -> None:
@@ -201,6 +196,7 @@ def _format_problems(report: Report) -> list[str]:
 @click.command("demo")
 @CLIENTS_OPTION
 @KEEP_OPTION
+@MODEL_OPTION
 @_add_workload_options
 @pass_cli
 def run_demo_command(cli: CliContext, /, report: Path | None, **values: Any) -> int:
@@ -213,6 +209,7 @@ def run_demo_command(cli: CliContext, /, report: Path | None, **values: Any) -> 
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
     check_report_folder(report)
+    _size_blocks_for_model(values, values.pop("model_token_bytes"))
     options = WorkloadOptions("demo", **_default_requests(values))
     return _run_workload(
         cli, WorkloadRun(options, _print_stderr), _build_repro_command(options), report
@@ -223,15 +220,19 @@ def _default_requests(values: dict[str, Any]) -> dict[str, Any]:
     return values if values["requests"] or values["trace"] else values | {"requests": REQUESTS}
 
 
-def _build_repro_command(options: WorkloadOptions, *extra_args: str) -> list[str]:
+def _build_repro_command(
+    options: WorkloadOptions, *extra_args: str, is_chunked: bool = False
+) -> list[str]:
     """Return the command line that reproduces a run."""
     command = ["pinfold", options.job, "--seed", str(options.seed)]
     if options.trace:
         command += ["--trace", options.trace]
     if options.requests is not None:
         command += ["--requests", str(options.requests)]
-    for name in ("clients", "group_blocks", "block_bytes"):
-        command += ["--" + name.replace("_", "-"), str(getattr(options, name))]
+    command += ["--clients", str(options.clients)]
+    if not is_chunked:
+        command += ["--group-blocks", str(options.group_blocks)]
+        command += ["--block-bytes", str(options.block_bytes)]
     if options.run != RECOMMENDED_RUN:
         command += ["--run", str(options.run)]
     return [*command, *extra_args]
@@ -272,7 +273,7 @@ def _run_workload(
     "--capacity",
     callback=_validate_capacity,
     metavar="SIZE|unbounded",
-    help="Total node capacity: 64MiB, 1500blocks or unbounded.",
+    help="Total node capacity: 64GiB, 1500blocks or unbounded.",
 )
 @click.option(
     "--policy",
@@ -282,6 +283,7 @@ def _run_workload(
     help="Eviction policy.",
 )
 @CLIENTS_OPTION
+@add_trace_options
 @_add_workload_options
 @pass_cli
 def run_replay_command(
@@ -295,38 +297,96 @@ def run_replay_command(
 ) -> int:
     """Replay a request trace without faults.
 
-    By default the nodes hold a third of the trace's working set, and a shared store adds half of
-    their capacity.
+    A trace has the same chunks and capacity as in `plan`, with small payloads. With --group-blocks
+    or --block-bytes, its hashes are stored as they are instead. By default the nodes hold a third
+    of the working set, and a shared store adds half of their capacity.
     """
     check_report_folder(report)
     if no_bytes and not embedded:
         raise click.UsageError("--no-bytes requires --embedded")
+    trace_options = TraceOptions.take_from(values)
     values = _default_requests(values)
+    replay = _prepare_replay(trace_options, capacity, values)
     if embedded:
-        return _print_report(cli, _replay_embedded(capacity, not no_bytes, values), report)
+        return _print_report(cli, _replay_embedded(replay, not no_bytes, values), report)
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
-    blocks = parse_capacity_blocks(capacity, values["block_bytes"], 0)
-    options = WorkloadOptions("replay", capacity=blocks, faults=False, **values)
-    extra_args = ("--policy", options.policy, *(("--capacity", capacity) if capacity else ()))
+    options = WorkloadOptions(
+        "replay",
+        capacity=replay.capacity,
+        faults=False,
+        spill=not (replay.is_chunked and capacity),
+        **values,
+    )
+    extra_args = ["--policy", options.policy, *trace_options.to_arguments()]
+    if capacity:
+        extra_args += ["--capacity", capacity]
     return _run_workload(
         cli,
-        WorkloadRun(options, _print_stderr),
-        _build_repro_command(options, *extra_args),
+        WorkloadRun(options, _print_stderr, replay.requests),
+        _build_repro_command(options, *extra_args, is_chunked=replay.is_chunked),
         report,
     )
 
 
-def _replay_embedded(capacity: str | None, with_bytes: bool, values: dict[str, Any]) -> Report:
+class _Replay(NamedTuple):
+    """The requests to replay, and the capacity as in `WorkloadOptions`."""
+
+    requests: list[TraceRequest]
+    capacity: int | None
+    is_chunked: bool = False
+
+
+def _prepare_replay(options: TraceOptions, capacity: str | None, values: dict[str, Any]) -> _Replay:
+    """Load the requests, and set the block size and the group size in `values`."""
+    from pinfold.workloads.workers import load_requests
+
+    def count_blocks(block_bytes: int, hashes_per_block: int = 1) -> int | None:
+        blocks = parse_capacity_blocks(capacity, block_bytes, 0)
+        if blocks and str(capacity).endswith("blocks"):
+            blocks //= hashes_per_block
+        if capacity and blocks == 0:
+            raise click.BadParameter("must hold at least one chunk", param_hint="--capacity")
+        return blocks
+
+    file = values["trace"]
+    if not file:
+        if unused := evolve(options, token_bytes=None).to_arguments():
+            raise click.UsageError(f"{unused[0]} requires --trace")
+        _size_blocks_for_model(values, options.token_bytes)
+        requests = load_requests("", values["seed"], values["requests"])
+        return _Replay(requests, count_blocks(values["block_bytes"]))
+    keeps_hashes = _is_given("group_blocks") or _is_given("block_bytes")
+    if keeps_hashes and options.chunk_tokens:
+        raise click.UsageError("--chunk-tokens excludes --group-blocks and --block-bytes")
+    trace = options.load_trace(file, values["requests"])
+    for note in trace.notes:
+        _print_stderr(note)
+    counts_tokens = options.token_bytes or options.chunk_tokens
+    if not counts_tokens and (keeps_hashes or not trace.block_tokens):
+        return _Replay(trace.requests, count_blocks(values["block_bytes"]))
+    check_chunks(file, trace, ())
+    if keeps_hashes:
+        return _Replay(trace.requests, count_blocks(trace.block_tokens * trace.token_bytes))
+    _print_stderr(
+        f"Each block stands for a chunk of {trace.chunk_tokens} tokens, and takes "
+        f"{format_rounded_size(trace.chunk_bytes)} of --capacity."
+    )
+    values["group_blocks"] = 1
+    chunks = count_blocks(trace.chunk_bytes, trace.chunk_tokens // trace.block_tokens)
+    return _Replay(trace.split_requests(), chunks, is_chunked=True)
+
+
+def _replay_embedded(replay: _Replay, with_bytes: bool, values: dict[str, Any]) -> Report:
     from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
-    from pinfold.workloads.workers import count_distinct_blocks, load_requests
+    from pinfold.workloads.workers import count_distinct_blocks
 
     group_blocks = values["group_blocks"]
     block_bytes = values["block_bytes"]
-    requests = load_requests(values["trace"], values["seed"], values["requests"])
-    slots = parse_capacity_blocks(
-        capacity, block_bytes, max(group_blocks, count_distinct_blocks(requests) // 3)
-    )
+    requests = replay.requests
+    slots = replay.capacity
+    if slots == 0:
+        slots = max(group_blocks, count_distinct_blocks(requests) // 3)
     defaults = DirectoryConfig()
     workload = EmbeddedOptions(
         group_blocks,
@@ -421,10 +481,7 @@ def run_soak_command(
         )
     from pinfold.workloads.fault_soak import FaultSoak, parse_fault_kinds
 
-    if (
-        click.get_current_context().get_parameter_source("clients")
-        is not click.core.ParameterSource.DEFAULT
-    ):
+    if _is_given("clients"):
         raise click.UsageError(
             "--clients cannot be combined with --faults, whose load uses one connection"
         )

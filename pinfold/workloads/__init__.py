@@ -7,5 +7,6 @@
 - `soak` adds `hold_checker`, whose groups must survive. `resource_usage` measures memory and open
   files.
 - `embedded` replays a trace in one process.
-- `trace` reads traces, and `generator` creates them.
+- `trace` reads traces, with `trace_file`, `trace_formats` and `prompts`. `generator` creates them.
+- `plan` estimates savings, from `cache_model`, `engine_caches` and `model_size`.
 """

@@ -33,18 +33,30 @@ def make_group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
     return [GroupId(blake2b(repr(block).encode(), digest_size=16).digest()) for block in chain]
 
 
-def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
-    """Yield each request's usable prefix length in an ideal LRU cache of `capacity` chunks.
+class IdealLru:
+    """An exact LRU cache of `capacity` blocks, which evicts a chain's tail before its head."""
 
-    The cache evicts the tail of a chain before its head.
-    """
-    order: OrderedDict[Hashable, None] = OrderedDict()
-    for chain in chains:
-        yield next((at for at, block in enumerate(chain) if block not in order), len(chain))
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
+        self._order: OrderedDict[Hashable, None] = OrderedDict()
+
+    def count_prefix(self, chain: Sequence[Hashable]) -> int:
+        return next((at for at, block in enumerate(chain) if block not in self._order), len(chain))
+
+    def store(self, chain: Sequence[Hashable]) -> None:
+        order = self._order
         for block in reversed(chain):
             order[block] = order.pop(block, None)
-        while len(order) > capacity:
+        while len(order) > self._capacity:
             order.popitem(last=False)
+
+
+def simulate_ideal_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
+    """Yield each request's usable prefix length in an `IdealLru` of `capacity` chunks."""
+    cache = IdealLru(capacity)
+    for chain in chains:
+        yield cache.count_prefix(chain)
+        cache.store(chain)
 
 
 @define

@@ -20,7 +20,7 @@ import shutil
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -40,6 +40,7 @@ from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Pr
 from pinfold.workloads.report import Report, Sample, Tally
 from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.status_poller import StatusPoller
+from pinfold.workloads.trace import TraceRequest
 from pinfold.workloads.workers import (
     Worker,
     WorkerPool,
@@ -55,6 +56,13 @@ QUIESCE_TIMEOUT_S: Final = 30.0
 STALL_TIMEOUT_S: Final = 90.0
 """The run fails if no request completes for this long."""
 NODE_SLOTS_MIN: Final = 32
+START_TIMEOUT_S: Final = 120.0
+HASHES_FILE: Final = "hashes.jsonl"
+"""The trace as the clients read it: already ordered, tokenized and divided into blocks."""
+
+
+class StartFailed(WorldError):
+    """A worker process did not start, so there is nothing to audit."""
 
 
 @define(frozen=True)
@@ -66,6 +74,7 @@ class WorkloadOptions:
       blocks, and None means enough for all of them.
     - `keep`: whether to keep the cluster's folder after the run.
     - `minutes`: the duration of a soak test, which is not limited by `requests`.
+    - `spill`: whether the shared store adds to `capacity`.
     """
 
     job: str
@@ -81,6 +90,7 @@ class WorkloadOptions:
     keep: bool = False
     minutes: float = 0.0
     run: int = RECOMMENDED_RUN
+    spill: bool = True
 
 
 @define(frozen=True)
@@ -128,13 +138,16 @@ def make_settings(options: WorkloadOptions, capacities: TierCapacities) -> dict[
         "directory.grace": "100ms",
         "directory.scan": "1s",
         "directory.eviction": options.policy,
-        "directory.spill": "true",
+        "directory.spill": str(options.spill).lower(),
         "directory.check_all_every": "1000",
     }
 
 
 class WorkloadRun:
-    """One run of a workload. `log` receives progress messages."""
+    """One run of a workload. `log` receives progress messages.
+
+    `requests` are those of `options.trace`, if the caller has already read them.
+    """
 
     cluster_type: type[LocalCluster] = LocalCluster
     quiesce_timeout_s = QUIESCE_TIMEOUT_S
@@ -142,9 +155,14 @@ class WorkloadRun:
     idle.
     """
 
-    def __init__(self, options: WorkloadOptions, log: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        options: WorkloadOptions,
+        log: Callable[[str], None],
+        requests: Sequence[TraceRequest] = (),
+    ) -> None:
         self.options = options
-        self.requests = load_requests(options.trace, options.seed, options.requests)
+        self.requests = requests or load_requests(options.trace, options.seed, options.requests)
         self.report = Report(options.job, seed=options.seed)
         self.data = Path()
         self._log = log
@@ -159,12 +177,14 @@ class WorkloadRun:
     def run(self) -> Report:
         """Start the cluster, run the workload, audit the result and return the report.
 
-        Raises WorldError if the cluster cannot start. Any later failure goes into the report, and
-        the cluster's folder is then kept for diagnosis.
+        Raises WorldError if the cluster or a client cannot start. Any later failure goes into the
+        report, and the cluster's folder is then kept for diagnosis.
         """
         with ExitStack() as stack:
             self.data = Path(tempfile.mkdtemp(prefix="pinfold-"))
             stack.callback(self._clean_up)
+            if self.options.trace:
+                self._write_hashes()
             cluster = self.cluster_type(self._prepare_cluster())
             stack.callback(cluster.stop)
             cluster.start()
@@ -174,9 +194,16 @@ class WorkloadRun:
                 self._run_workload(cluster)
                 self._await_quiescence(cluster)
                 self._run_audit(cluster)
+            except StartFailed:
+                raise
             except WorldError as error:
                 self._record_violation(str(error))
         return self.report
+
+    def _write_hashes(self) -> None:
+        with (self.data / HASHES_FILE).open("w", encoding="utf-8") as file:
+            for request in self.requests:
+                print(json.dumps({"hash_ids": request.hash_ids}), file=file)
 
     def _prepare_cluster(self) -> ClusterOptions:
         """Return the options for the cluster, and record its settings in the report."""
@@ -274,7 +301,7 @@ class WorkloadRun:
             name,
             NODES[index % len(NODES)],
             options.seed,
-            options.trace,
+            options.trace and str(self.data / HASHES_FILE),
             len(self.requests),
             options.group_blocks,
             options.block_bytes,
@@ -298,16 +325,22 @@ class WorkloadRun:
         worker_options = {
             "job": asdict(self._make_worker_options(cluster, "mover", 0)),
             "nodes": NODES,
-            "stores": (STORE,),
+            "stores": (STORE,) if self.options.spill else (),
         }
         self._start_worker(pool, "mover", "mover", worker_options, "moves")
 
     def _await_workers_ready(self, pool: WorkerPool) -> None:
-        deadline = time.monotonic() + QUIESCE_TIMEOUT_S
-        while not all(worker.ready for worker in pool.workers):
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while late := [worker.name for worker in pool.workers if not worker.ready]:
             if time.monotonic() > deadline:
-                raise WorldError("a client did not start")
+                raise StartFailed(
+                    f"{', '.join(late)} did not start within {START_TIMEOUT_S:.0f} s: the host may "
+                    "be overloaded"
+                )
             for worker, message in pool.poll(0.1):
+                if message is None and not worker.ready:
+                    worker.process.wait(QUIESCE_TIMEOUT_S)
+                    raise StartFailed(f"{worker.name} did not start: {worker.stderr_tail()}")
                 self._on_worker_message(worker, message)
 
     def _assign_requests(self, pool: WorkerPool, injector: FaultInjector) -> None:

@@ -1,19 +1,19 @@
-"""Capacity planning: the usable-prefix hit rate of a trace, by capacity and eviction policy."""
+"""Capacity planning: a trace's hit rate and saved prefill, by capacity and eviction policy."""
 
 from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from itertools import count, product
 from multiprocessing import get_context
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import frozen
 
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
-from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
 from pinfold.workloads.cache_model import (
@@ -21,7 +21,9 @@ from pinfold.workloads.cache_model import (
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.engine_caches import Engines, simulate_engine_hits
+from pinfold.workloads.trace import TraceRequest, split_into_chunks
+from pinfold.workloads.trace_file import Progress
 
 DEFAULT_ROWS: Final = 8
 PARALLEL_CHUNKS: Final = 50_000
@@ -35,6 +37,8 @@ class CapacityResult:
     capacity_bytes: int
     capacity_chunks: int
     hit_rates: dict[str, float]
+    saved_tokens: dict[str, int]
+    """The prompt tokens that pinfold supplies, and the engines' own caches do not."""
 
 
 @frozen
@@ -51,123 +55,222 @@ class CapacityPlan:
     working_set_bytes: int
     unbounded_hit_rate: float
     rows: list[CapacityResult]
+    token_bytes: int
+    prompt_tokens: int
+    engines: Engines | None
+    engine_hit_tokens: int
+    unbounded_saved_tokens: int
+    notes: list[str]
+    """The assumptions that were needed to read the trace."""
 
     def format_summary(self) -> list[str]:
-        return [
+        lines = [
             (
                 f"{self.requests:,} requests, {self.chunks:,} chunks of {self.chunk_tokens} "
-                f"tokens ({format_rounded_size(self.chunk_bytes)})."
+                f"tokens ({format_rounded_size(self.chunk_bytes)}, at "
+                f"{format_rounded_size(self.token_bytes)} per token)."
             ),
             (
                 f"Caching everything takes {format_rounded_size(self.working_set_bytes)} and gives "
                 f"{self.unbounded_hit_rate:.1%} usable hits."
             ),
+            *self.notes,
+        ]
+        if self.engines:
+            return [*self._format_saving(self.engines), *lines]
+        return [
+            *lines,
+            (
+                "The engines' own caches get some of these hits. For the saving beyond them, pass "
+                "--engines and --engine-cache."
+            ),
         ]
 
-    def format_table(self) -> list[list[str]]:
-        """Return the result as table cells: a header, then one row per capacity."""
-        return [["capacity", "chunks", *self.rows[0].hit_rates]] + [
+    def _format_saving(self, engines: Engines) -> list[str]:
+        largest = self.rows[-1]
+        capacity = format_rounded_size(largest.capacity_bytes)
+        policy, saved = next(iter(largest.saved_tokens.items()))
+        verdict = "no prefill beyond the engines' own caches"
+        if saved:
+            verdict = (
+                f"{saved / (self.prompt_tokens - self.engine_hit_tokens):.1%} of the prefill that "
+                f"the engines' own caches leave: {saved:,} tokens, or "
+                f"{saved / self.prompt_tokens:.1%} of all prompt tokens"
+            )
+        return [
+            f"With {capacity} ({policy}), pinfold saves {verdict}.",
+            (
+                f"The engines ({engines.count} x {format_rounded_size(engines.cache_bytes)}, "
+                f"{engines.routing} routing) reuse "
+                f"{self.engine_hit_tokens / self.prompt_tokens:.1%} "
+                f"of {self.prompt_tokens:,} prompt tokens alone, and "
+                f"{(self.engine_hit_tokens + saved) / self.prompt_tokens:.1%} with pinfold."
+            ),
+        ]
+
+    def list_tables(self) -> list[RateTable]:
+        """Return the saving, if the engines are known, and then the hit rate."""
+        hit_rates = [row.hit_rates for row in self.rows]
+        hits = RateTable("Usable-prefix hit rate", hit_rates, self.unbounded_hit_rate)
+        if not self.engines:
+            return [hits]
+        prefill = self.prompt_tokens - self.engine_hit_tokens
+        savings = [
+            {policy: tokens / prefill for policy, tokens in row.saved_tokens.items()}
+            for row in self.rows
+        ]
+        title = "Prefill saved beyond the engines' own caches"
+        return [RateTable(title, savings, self.unbounded_saved_tokens / prefill), hits]
+
+    def format_table(self, table: RateTable) -> list[list[str]]:
+        """Return a table's cells: a header, then one row per capacity."""
+        return [["capacity", "chunks", *table.rates[0]]] + [
             [
                 format_rounded_size(row.capacity_bytes),
                 f"{row.capacity_chunks:,}",
-                *(f"{rate:.1%}" for rate in row.hit_rates.values()),
+                *(f"{rate:.1%}" for rate in rates.values()),
             ]
-            for row in self.rows
+            for row, rates in zip(self.rows, table.rates, strict=True)
         ]
 
     def to_html(self) -> str:
-        title = "Usable-prefix hit rate"
-        series = [
-            plot.Series(
-                policy, [(row.capacity_bytes / 2**30, row.hit_rates[policy]) for row in self.rows]
+        sizes = [row.capacity_bytes / 2**30 for row in self.rows]
+        parts = []
+        for table in self.list_tables():
+            points = list(zip(sizes, table.rates, strict=True))
+            series = [
+                plot.Series(policy, [(size, rates[policy]) for size, rates in points])
+                for policy in table.rates[0]
+            ]
+            series.append(plot.Series("unbounded", [(size, table.unbounded) for size in sizes]))
+            chart = plot.render_line_chart(
+                table.title,
+                series,
+                "capacity, GiB",
+                max(0.05, table.unbounded),
+                percent=True,
+                log_x=True,
             )
-            for policy in self.rows[0].hit_rates
-        ]
-        series.append(
-            plot.Series("unbounded", [(x, self.unbounded_hit_rate) for x, _ in series[0].points])
-        )
-        chart = plot.render_line_chart(
-            title,
-            series,
-            "capacity, GiB",
-            max(0.05, self.unbounded_hit_rate),
-            percent=True,
-            log_x=True,
-        )
-        head, *rows = self.format_table()
-        return plot.render_page(
-            "pinfold plan",
-            " ".join(self.format_summary()),
-            [chart, plot.render_table(title, head, rows)],
-        )
+            head, *rows = self.format_table(table)
+            parts += [chart, plot.render_table(table.title, head, rows)]
+        return plot.render_page("pinfold plan", " ".join(self.format_summary()), parts)
 
 
-def make_chunk_chain(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
-    """Return the group IDs of the prompt's complete chunks. An engine does not store a partial
-    chunk.
+@frozen
+class RateTable:
+    """One rate by capacity and policy, with its value for an unbounded cache."""
 
-    A chunk's ID is derived from the hash of its last block.
-    """
-    step = chunk_tokens // request.block_tokens
-    whole = request.input_length // request.block_tokens if request.input_length else None
-    return make_group_ids(request.hash_ids[step - 1 : whole : step])
+    title: str
+    rates: list[dict[str, float]]
+    unbounded: float
 
 
-def _simulate_hit_rates_at_capacity(
-    chains: Sequence[Sequence[GroupId]],
-    chunk_bytes: int,
-    policies: Sequence[str],
-    run: int,
-    size: int,
-) -> CapacityResult:
-    count = size // chunk_bytes
-    chunks = sum(map(len, chains))
-    return CapacityResult(
-        size,
-        count,
-        {
-            name: sum(simulate_prefix_hit_lengths(chains, count, name, run)) / chunks
-            for name in policies
-        },
-    )
+@frozen
+class ChunkedTrace:
+    """A trace in order of arrival, with the chunk size that `plan` and `replay` both use."""
+
+    requests: list[TraceRequest]
+    chunk_tokens: int
+    token_bytes: int
+    notes: list[str]
+
+    @property
+    def block_tokens(self) -> int:
+        return self.requests[0].block_tokens
+
+    @property
+    def chunk_bytes(self) -> int:
+        return slots_of((self.chunk_tokens * self.token_bytes,)) * SLOT_BYTES
+
+    def split_requests(self) -> list[TraceRequest]:
+        """Return the requests with one hash per chunk."""
+        return [split_into_chunks(request, self.chunk_tokens) for request in self.requests]
+
+
+class _Case(NamedTuple):
+    capacity_chunks: int
+    policy: str
+
+
+def _simulate_case(chains: Sequence[Sequence[GroupId]], run: int, case: _Case) -> list[int]:
+    return list(simulate_prefix_hit_lengths(chains, case.capacity_chunks, case.policy, run))
+
+
+def _simulate_cases(
+    chains: Sequence[Sequence[GroupId]], run: int, cases: Sequence[_Case]
+) -> Iterator[Iterable[int]]:
+    """Yield, for each case, the number of chunks that each request hits."""
+    if len(cases) == 1 or sum(map(len, chains)) < PARALLEL_CHUNKS:
+        for case in cases:
+            yield simulate_prefix_hit_lengths(chains, case.capacity_chunks, case.policy, run)
+        return
+    workers = min(len(cases), os.cpu_count() or 1, DEFAULT_ROWS)  # each holds the whole trace
+    with ProcessPoolExecutor(workers, get_context("spawn"), gc.disable) as pool:
+        yield from pool.map(partial(_simulate_case, chains, run), cases)
+
+
+def _list_default_capacities(working_set: int, chunk_bytes: int) -> list[int]:
+    largest = 1 << working_set.bit_length()
+    return [largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes]
 
 
 def make_capacity_plan(
-    chains: Sequence[Sequence[GroupId]],
-    chunk_tokens: int,
-    token_bytes: int,
+    trace: ChunkedTrace,
     policies: Sequence[str],
     capacities: Sequence[int],
-    run: int = RECOMMENDED_RUN,
+    run: int,
+    engines: Engines | None,
+    progress: Progress,
 ) -> CapacityPlan:
-    """Model the hit rate of each policy at each capacity in bytes.
+    """Model each policy at each capacity in bytes.
 
-    Empty `capacities` means powers of two up to the working set. `chains` must contain at least one
-    chunk.
+    Empty `capacities` means powers of two up to the working set. The trace must contain at least
+    one chunk. The cluster sees every request, also one that its engine has cached.
     """
-    chunk_bytes = slots_of((chunk_tokens * token_bytes,)) * SLOT_BYTES
+    chains = [make_group_ids(request.hash_ids) for request in trace.split_requests()]
+    chunk_bytes = trace.chunk_bytes
     chunks = sum(map(len, chains))
     working_set = len({group for chain in chains for group in chain}) * chunk_bytes
-    if not capacities:
-        largest = 1 << working_set.bit_length()
-        capacities = [
-            largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes
-        ]
-    sizes = sorted(set(capacities))
-    model_capacity = partial(_simulate_hit_rates_at_capacity, chains, chunk_bytes, policies, run)
-    if chunks < PARALLEL_CHUNKS:
-        rows = list(map(model_capacity, sizes))
-    else:
-        with ProcessPoolExecutor(
-            min(len(sizes), os.cpu_count() or 1), get_context("spawn"), gc.disable
-        ) as pool:
-            rows = list(pool.map(model_capacity, sizes))
+    sizes = sorted(set(capacities or _list_default_capacities(working_set, chunk_bytes)))
+    rows = [CapacityResult(size, size // chunk_bytes, {}, {}) for size in sizes]
+    cells = list(product(rows, policies))
+    passes = len(cells) + (2 if engines else 1)
+    finished = count(1)
+
+    def collect(hits: Iterable[int]) -> list[int]:
+        collected = []
+        for hit in hits:
+            collected.append(hit)
+            progress(next(finished) / (passes * len(chains)))
+        return collected
+
+    own_tokens = [0] * len(chains)
+    if engines:
+        block_bytes = trace.block_tokens * trace.token_bytes
+        own_tokens = collect(simulate_engine_hits(trace.requests, engines, block_bytes))
+
+    def count_saved_tokens(hits: list[int]) -> int:
+        pairs = zip(hits, own_tokens, strict=True)
+        return sum(max(0, hit * trace.chunk_tokens - own) for hit, own in pairs)
+
+    unbounded = collect(simulate_ideal_lru(chains, chunks))
+    cases = [_Case(row.capacity_chunks, policy) for row, policy in cells]
+    results = map(collect, _simulate_cases(chains, run, cases))
+    for (row, policy), hits in zip(cells, results, strict=True):
+        row.hit_rates[policy] = sum(hits) / chunks
+        row.saved_tokens[policy] = count_saved_tokens(hits)
     return CapacityPlan(
-        len(chains),
-        chunks,
-        chunk_tokens,
-        chunk_bytes,
-        working_set,
-        sum(simulate_ideal_lru(chains, chunks)) / chunks,
-        rows,
+        requests=len(chains),
+        chunks=chunks,
+        chunk_tokens=trace.chunk_tokens,
+        chunk_bytes=chunk_bytes,
+        working_set_bytes=working_set,
+        unbounded_hit_rate=sum(unbounded) / chunks,
+        rows=rows,
+        token_bytes=trace.token_bytes,
+        prompt_tokens=sum(request.tokens for request in trace.requests),
+        engines=engines,
+        engine_hit_tokens=sum(own_tokens),
+        unbounded_saved_tokens=count_saved_tokens(unbounded),
+        notes=trace.notes,
     )

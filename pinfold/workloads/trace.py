@@ -1,38 +1,31 @@
-"""Request traces in the Mooncake format: one JSON object per line.
+"""The reader of request traces and logs (`docs/operations/planning.md`).
 
     {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
 
-Only `hash_ids` is required: one hash per block of the prompt. A hash may cover only its block, or
-all earlier blocks too. The reader streams, and stops at the first invalid line with an error that
-names it.
+`trace_formats` converts other records to such rows, and `prompts` hashes text. A hash may cover
+only its block, or all earlier blocks too. The reader streams, and stops at the first invalid line
+with an error that names it.
 """
 
 from __future__ import annotations
 
-import bz2
-import codecs
-import gzip
 import json
-import lzma
-import zlib
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from datetime import UTC, datetime
-from hashlib import blake2b
-from io import BufferedReader, TextIOWrapper
-from itertools import chain, count, islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 
 from attrs import define, evolve
 
-from pinfold.core.errors import PinfoldError
+from pinfold.workloads.prompts import PROMPT_BLOCK_TOKENS, PromptHasher, hash_to_id
+from pinfold.workloads.trace_file import BadRecord, Progress, decode_record, read_lines
+from pinfold.workloads.trace_file import TraceError as TraceError
+from pinfold.workloads.trace_formats import Row, list_rows
 
 BLOCK_TOKENS: Final = 512
 """Prompt tokens per hash ID. The last block of a prompt may have fewer."""
-
-LINE_BYTES_MAX: Final = 1 << 20
-"""The longest accepted line: about 100,000 hash IDs, or a prompt of 50 million tokens."""
 
 INT_MAX: Final = (1 << 63) - 1
 """The largest number allowed in a trace, so that it fits every message and store format."""
@@ -43,34 +36,17 @@ NO_TIME: Final = -1
 SAMPLE_REQUESTS: Final = 1_000
 """The block size is inferred from this many requests at the start of a trace."""
 
-_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ": lzma.open,
-}
-_UNSUPPORTED: Final = {
-    b"\x28\xb5\x2f\xfd": "is compressed with zstd: decompress it with `zstd -d`",
-    b"PK\x03\x04": "is a ZIP archive: extract the trace first",
-    b"PAR1": "is a Parquet file: convert it to JSON Lines",
-}
-_NO_HASHES: Final = (
-    "no block hashes: the field hash_ids is missing, and prefix reuse cannot be derived from "
-    "lengths or times"
+_NAMESPACE_FIELDS: Final = (
+    "model",
+    "tenant",
+    "cache_salt",
+    "extra_key",
+    "lora_name",
+    "lora_id",
+    "lora_path",
+    "lora_request",
 )
-
-
-class TraceError(PinfoldError):
-    """A trace file is unreadable or malformed.
-
-    `line` is the 1-based line number, or 0 for an error about the whole file.
-    """
-
-    exit_code = 2
-
-    def __init__(self, file: str, line: int, what: str) -> None:
-        super().__init__(f"{file}:{line}: {what}" if line else f"{file}: {what}")
-        self.file = file
-        self.line = line
+"""Requests share cached prefixes only if they agree in these fields."""
 
 
 @define(frozen=True)
@@ -89,10 +65,37 @@ class TraceRequest:
     """The number of tokens that one hash ID covers, or 0 if it cannot be inferred from the
     trace.
     """
+    session: int | None = None
+    """A hash of the conversation's ID."""
+    delay_ms: float | None = None
+    """The time since the session's previous request."""
+    namespace: int = -1
+    """A hash of the fields that separate caches, or -1 if there are none."""
+
+    @property
+    def tokens(self) -> int:
+        """The prompt's length, which its hashes give if the trace does not."""
+        return self.input_length or len(self.hash_ids) * self.block_tokens
+
+
+def split_into_chunks(request: TraceRequest, chunk_tokens: int) -> TraceRequest:
+    """Return the request with one hash per whole chunk. An engine stores no partial chunk."""
+    step = chunk_tokens // request.block_tokens
+    whole_blocks = request.tokens // request.block_tokens
+    return evolve(
+        request,
+        input_length=request.tokens,
+        hash_ids=request.hash_ids[step - 1 : whole_blocks : step],
+        block_tokens=chunk_tokens,
+    )
 
 
 def read_trace(
-    path: str | Path, requests: int | None = None, block_tokens: int = 0
+    path: str | Path,
+    requests: int | None = None,
+    block_tokens: int = 0,
+    hasher: PromptHasher | None = None,
+    progress: Progress | None = None,
 ) -> Iterator[TraceRequest]:
     """Yield the first `requests` requests (None: all) in file order.
 
@@ -100,46 +103,51 @@ def read_trace(
     size. Raises `TraceError` if the file is unreadable or empty, or a line is invalid.
     """
     file = str(path)
-    with closing(_read_lines(file)) as lines:
-        yield from _parse_lines(file, lines, requests, block_tokens)
-
-
-def _parse_lines(
-    file: str, lines: Iterable[tuple[int, bytes]], requests: int | None, block_tokens: int
-) -> Iterator[TraceRequest]:
-    parsed = (
-        (number, parse_request(line, file, number)) for number, line in islice(lines, requests)
-    )
-    sample = list(islice(parsed, SAMPLE_REQUESTS))
-    if not sample and requests != 0:
-        raise TraceError(file, 0, "is empty; a trace has one JSON object per line")
-    size = block_tokens or _infer_block_tokens(file, sample)
-    parents: dict[int, int] = {}
-    for number, request in chain(sample, parsed):
-        tokens = request.input_length
-        blocks = len(request.hash_ids)
-        if size and tokens and abs(tokens - blocks * size) >= size:
-            problem = (
-                f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
-                f"hash_ids has {blocks}"
+    parser = _Parser(file, hasher or PromptHasher(), block_tokens)
+    with closing(read_lines(file, progress)) as lines:
+        parsed = islice(parser.parse_lines(lines), requests)
+        sample = list(islice(parsed, SAMPLE_REQUESTS))
+        if not sample and requests != 0:
+            raise TraceError(
+                file, 0, "is empty, or has no requests; a trace has one JSON object per line"
             )
-            raise TraceError(file, number, problem)
-        yield evolve(
-            request,
-            hash_ids=_make_ids_unique_per_prefix(request.hash_ids, parents),
-            block_tokens=size,
-        )
+        size = parser.block_tokens or _infer_block_tokens(file, sample)
+        parser.block_tokens = size
+        parents: dict[int, int] = {}
+        for number, request in chain(sample, parsed):
+            tokens = request.input_length
+            blocks = len(request.hash_ids)
+            if size and tokens and abs(tokens - blocks * size) >= size:
+                problem = (
+                    f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
+                    f"hash_ids has {blocks}"
+                )
+                raise TraceError(file, number, problem)
+            yield evolve(
+                request, hash_ids=_make_ids_unique_per_prefix(request, parents), block_tokens=size
+            )
 
 
 def sort_by_timestamp(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
-    """Sort requests by timestamp. A request without one stays after its predecessor in the file."""
+    """Sort requests by arrival, which a timestamp or a delay within a session gives.
+
+    In a trace with delays, a session without a timestamp starts at 0. Any other request without a
+    time stays after its predecessor in the file.
+    """
+    requests = list(requests)
+    has_delays = any(request.delay_ms is not None for request in requests)
+    session_times: dict[int, float] = {}
     timed = list[TraceRequest]()
     for request in requests:
-        timed.append(
-            evolve(request, timestamp_ms=timed[-1].timestamp_ms)
-            if request.timestamp_ms == NO_TIME and timed
-            else request
-        )
+        time = request.timestamp_ms
+        if has_delays and request.session is not None:
+            is_delayed_turn = request.delay_ms is not None and request.session in session_times
+            if time == NO_TIME or is_delayed_turn:
+                time = session_times.get(request.session, 0) + (request.delay_ms or 0)
+            session_times[request.session] = time
+        elif time == NO_TIME and timed:
+            time = timed[-1].timestamp_ms
+        timed.append(evolve(request, timestamp_ms=time))
     return sorted(timed, key=lambda request: request.timestamp_ms)
 
 
@@ -174,120 +182,106 @@ def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -
     return powers[0] if len(powers) == 1 else 0
 
 
-def _make_ids_unique_per_prefix(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
-    """Return `ids`, rewritten so that equal IDs imply equal prefixes.
+def _make_ids_unique_per_prefix(request: TraceRequest, parents: dict[int, int]) -> tuple[int, ...]:
+    """Return the hash IDs, rewritten so that equal IDs imply equal prefixes.
 
     `parents` has the predecessor with which each ID first appeared. An ID that appears after a
     different predecessor is replaced by a hash of both.
     """
     chained = list[int]()
-    parent = -1
-    for hash_id in ids:
+    parent = request.namespace
+    for hash_id in request.hash_ids:
         parent = (
             hash_id
             if parents.setdefault(hash_id, parent) == parent
-            else _hash_to_id((parent, hash_id))
+            else hash_to_id((parent, hash_id))
         )
         chained.append(parent)
     return tuple(chained)
 
 
-def _hash_to_id(value: object) -> int:
-    return int.from_bytes(blake2b(ascii(value).encode(), digest_size=8).digest()) >> 1
-
-
-def _open_trace(file: str, stack: ExitStack) -> TextIOWrapper:
-    """Open a trace, and detect its compression and encoding.
-
-    An unsupported format raises a `TraceError` that names the format.
-    """
-    stream = stack.enter_context(open(file, "rb"))  # noqa: SIM115
-    for magic, decompress in _DECOMPRESSORS.items():
-        if stream.peek().startswith(magic):
-            stream = stack.enter_context(BufferedReader(decompress(stream)))
-    head = stream.peek()
-    for magic, problem in _UNSUPPORTED.items():
-        if head.startswith(magic):
-            raise TraceError(file, 0, problem)
-    encoding = (
-        "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    )
-    text = head.decode(encoding, "ignore").lstrip()
-    if text.startswith("[") or (
-        not text.startswith("{") and set(text.partition("\n")[0]) & set(",;\t")
-    ):
-        problem = (
-            "is not JSON Lines: write one JSON object per line (for a JSON array, `jq -c '.[]'`)"
-        )
-        raise TraceError(file, 0, problem if "hash_ids" in text else _NO_HASHES)
-    return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape"))
-
-
-def _read_lines(file: str) -> Generator[tuple[int, bytes], None, None]:
-    """Yield the numbered non-blank lines as UTF-8, without reading an overlong line whole."""
-    number = 0
-    try:
-        with ExitStack() as stack:
-            stream = _open_trace(file, stack)
-            for number in count(1):
-                line = stream.readline(LINE_BYTES_MAX + 1)
-                if not line:
-                    return
-                body = (
-                    line.removesuffix("\n")
-                    .removeprefix("\ufeff")
-                    .encode("utf-8", "surrogateescape")
-                )
-                if len(body) > LINE_BYTES_MAX:
-                    raise TraceError(
-                        file,
-                        number,
-                        f"the line is longer than {LINE_BYTES_MAX} bytes (LINE_BYTES_MAX)",
-                    )
-                if body.strip():
-                    yield number, body
-    except (OSError, EOFError, UnicodeError, lzma.LZMAError, zlib.error) as error:
-        raise TraceError(
-            file, number, f"cannot be read: {getattr(error, 'strerror', None) or error}"
-        ) from error
-
-
 def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
-    """Parse line `number` of `file`, ignoring unknown fields. Raises `TraceError`."""
+    """Parse the first request on line `number` of `file`. Raises `TraceError`."""
+    for _, request in _Parser(file, PromptHasher(), 0).parse_lines([(number, line)]):
+        return request
+    raise TraceError(file, number, "not a request")
 
-    def make_error(problem: str) -> TraceError:
-        return TraceError(file, number, problem)
 
-    try:
-        record = json.loads(line.decode("utf-8"))
-    except UnicodeDecodeError as error:
-        raise make_error(f"byte {error.start + 1} of the line is not UTF-8") from None
-    except json.JSONDecodeError as error:
-        raise make_error(f"not JSON at column {error.colno}: {error.msg}") from None
-    except RecursionError:
-        raise make_error("not a request: nested too deeply") from None
-    except ValueError as error:  # Python refuses integers with thousands of digits
-        raise make_error(f"unsupported JSON: {str(error).splitlines()[0]}") from None
-    if not isinstance(record, dict):
-        raise make_error(f"expected a JSON object, got {_format_value(record)}")
-    ids = record.get("hash_ids")
-    if ids is None:
-        raise make_error(_NO_HASHES)
+class _Parser:
+    """Parses one file. `block_tokens` is 0 until an option or a line gives the block size."""
+
+    def __init__(self, file: str, hasher: PromptHasher, block_tokens: int) -> None:
+        self._file = file
+        self._hasher = hasher
+        self.block_tokens = block_tokens
+        self._first_chats: dict[str, str] = {}
+
+    def parse_lines(self, lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, TraceRequest]]:
+        for number, line in lines:
+            try:
+                for row in list_rows(decode_record(line), number):
+                    yield number, self._parse_row(row)
+            except BadRecord as error:
+                raise TraceError(self._file, number, str(error)) from None
+
+    def _parse_row(self, row: Row) -> TraceRequest:
+        stated = _parse_length(row, "block_size")
+        self.block_tokens = self.block_tokens or stated
+        if stated not in (0, self.block_tokens):
+            raise BadRecord(
+                f"block_size is {stated}, but earlier lines or --block-tokens give "
+                f"{self.block_tokens}"
+            )
+        if "hash_ids" in row:
+            tokens = _parse_length(row, "input_length")
+            hash_ids = _parse_hash_ids(row["hash_ids"])
+        else:
+            self.block_tokens = self.block_tokens or PROMPT_BLOCK_TOKENS
+            tokens, hash_ids = self._hasher.hash_prompt(row, self.block_tokens)
+        session = self._find_session(row)
+        if "delay" in row and session is None:
+            raise BadRecord("delay counts from a session's previous turn, so it needs session_id")
+        scope = {name: row[name] for name in _NAMESPACE_FIELDS if name in row}
+        if row.get("hash_id_scope") == "local":
+            scope["session"] = session
+        return TraceRequest(
+            _parse_timestamp(row.get("timestamp")),
+            tokens,
+            _parse_length(row, "output_length"),
+            hash_ids,
+            session=session,
+            delay_ms=_parse_delay(row["delay"]) if "delay" in row else None,
+            namespace=hash_to_id(scope) if scope else -1,
+        )
+
+    def _find_session(self, row: Row) -> int | None:
+        if "session_id" in row:
+            return hash_to_id(str(row["session_id"]))
+        if "chat_id" not in row:
+            return None
+        # Qwen's traces give each turn its own ID, and link it to the previous turn.
+        chat = str(row["chat_id"])
+        first = self._first_chats.get(str(row.get("parent_chat_id")), chat)
+        self._first_chats[chat] = first
+        return hash_to_id(first)
+
+
+def _parse_hash_ids(ids: Any) -> tuple[int, ...]:
     if not isinstance(ids, list):
-        raise make_error(f"hash_ids must be a list, got {_format_value(ids)}")
+        raise BadRecord(f"hash_ids must be a list, got {_format_value(ids)}")
     for index, hash_id in enumerate(ids):
         if type(hash_id) not in (int, str):
-            raise make_error(
+            raise BadRecord(
                 f"hash_ids[{index}] must be an integer or a string, got {_format_value(hash_id)}"
             )
-    return TraceRequest(
-        _parse_timestamp(record.get("timestamp"), make_error),
-        _parse_length(record, "input_length", make_error),
-        _parse_length(record, "output_length", make_error),
-        tuple(
-            [hash_id if _is_nonnegative_int64(hash_id) else _hash_to_id(hash_id) for hash_id in ids]
-        ),
-    )
+    return tuple([each if _is_nonnegative_int64(each) else hash_to_id(each) for each in ids])
+
+
+def _parse_delay(raw: object) -> float:
+    value: float = _normalize_number(raw)
+    if type(value) not in (int, float) or not 0 <= value <= INT_MAX:
+        raise BadRecord(f"delay must be 0 or more milliseconds, got {_format_value(raw)}")
+    return value
 
 
 def _normalize_number(value: Any) -> Any:
@@ -302,18 +296,16 @@ def _normalize_number(value: Any) -> Any:
     return 0 if value is None else value
 
 
-def _parse_length(
-    record: dict[str, Any], name: str, make_error: Callable[[str], TraceError]
-) -> int:
+def _parse_length(record: dict[str, Any], name: str) -> int:
     value: int = _normalize_number(record.get(name))
     if not _is_nonnegative_int64(value):
-        raise make_error(
+        raise BadRecord(
             f"{name} must be a whole number from 0 to 2**63 - 1, got {_format_value(record[name])}"
         )
     return value
 
 
-def _parse_timestamp(raw: object, make_error: Callable[[str], TraceError]) -> float:
+def _parse_timestamp(raw: object) -> float:
     if raw is None:
         return NO_TIME
     value: float | str = _normalize_number(raw)
@@ -323,7 +315,7 @@ def _parse_timestamp(raw: object, make_error: Callable[[str], TraceError]) -> fl
             return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000
     elif type(value) in (int, float) and 0 <= value <= INT_MAX:
         return value
-    raise make_error(
+    raise BadRecord(
         "timestamp must be a number from 0 to 2**63 - 1 or an ISO 8601 time, got "
         f"{_format_value(raw)}"
     )

@@ -210,6 +210,15 @@ def test_aborted_demo_fails_and_keeps_its_data_folder(monkeypatch: pytest.Monkey
     run.data.rmdir()
 
 
+@pytest.mark.processes
+def test_slow_client_start_is_not_an_audit_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pinfold.workloads.demo.START_TIMEOUT_S", -1)
+    run = WorkloadRun(WorkloadOptions("demo", requests=20, clients=1), print)
+    with pytest.raises(WorldError, match="did not start within"):
+        run.run()
+    assert run.report.violations == 0
+
+
 class ScriptedCaller:
     """A fake `Caller` that responds as a cluster would, or with a flipped bit if `corrupt` is
     set.

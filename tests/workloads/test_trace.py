@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.core.errors import PinfoldError
-from pinfold.workloads import trace
+from pinfold.workloads import trace, trace_file
 from pinfold.workloads.trace import (
     TraceError,
     TraceRequest,
@@ -84,7 +84,7 @@ BAD = {
     "not UTF-8": (b'{"timestamp": "\xff"}', "byte 16 of the line is not UTF-8"),
     "endless digits": (b'{"timestamp": ' + b"9" * 5000 + b"}", "unsupported JSON"),
     "a pit": (b"[" * 200_000, "nested too deeply"),
-    "a list": (b"[1, 2]", "expected a JSON object, got [1, 2]"),
+    "a list": (b"[1, 2]", "expected a JSON object, got a list"),
     "null": (b"null", "expected a JSON object, got null"),
     "no ids": (
         b'{"timestamp": 1, "input_length": 1, "output_length": 1}',
@@ -99,7 +99,6 @@ BAD = {
         "output_length must be a whole number from 0 to 2**63 - 1, got -1",
     ),
     "ids of text": (make_trace_line(hash_ids="314"), 'hash_ids must be a list, got "314"'),
-    "long": (b" " * (trace.LINE_BYTES_MAX + 1), "longer than 1048576 bytes (LINE_BYTES_MAX)"),
 }
 
 
@@ -137,8 +136,11 @@ def test_endless_trace_line_is_not_read_into_memory(tmp_path: Path) -> None:
         next(read_trace(path))
 
 
-def test_trace_line_at_length_limit_is_read(tmp_path: Path) -> None:
-    full = make_trace_line().ljust(trace.LINE_BYTES_MAX)
+def test_trace_line_at_length_limit_is_read(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(trace_file, "LINE_BYTES_MAX", 1_000)
+    full = make_trace_line().ljust(1_000)
+    with pytest.raises(TraceError, match=":2: the line is longer than 1000 bytes"):
+        list(read_trace(write_lines(tmp_path, full, full + b" ")))
     assert len(list(read_trace(write_lines(tmp_path, full, full)))) == 2
 
 
@@ -264,7 +266,7 @@ def test_trace_requests_are_ordered_by_time(tmp_path, times):
     [
         (b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16,374,44", "no block hashes"),
         (b'[{"conversations": []}]', "no block hashes"),
-        (b'{"prompt": "hello"}', "no block hashes"),
+        (b'{"question": "hello"}', "no block hashes"),
         (b"[" + make_trace_line() + b"]", "is not JSON Lines"),
         (gzip.compress(make_trace_line(), mtime=0)[:-12], "cannot be read"),
         (b"PAR1", "Parquet"),
