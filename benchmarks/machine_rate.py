@@ -11,10 +11,13 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import Enum
+from functools import partial
 from itertools import pairwise
 from statistics import median
 from time import process_time
 from typing import Any, NamedTuple
+
+from transitions import Machine
 
 from pinfold import check_machine
 
@@ -116,7 +119,28 @@ def measure_ratio(initial: Any, successors: Any) -> float:
     return (middle - started) / (process_time() - middle)
 
 
+class Counters:
+    """The machine of `step_tuple` in `transitions`, with fewer values."""
+
+    def __init__(self) -> None:
+        self.values = dict.fromkeys(NAMES, 0)
+        self.machine = Machine(self, states=["counting"], initial="counting")
+        for name in NAMES:
+            self.machine.add_transition(name, "counting", "=", after=partial(self.count, name))
+
+    def count(self, name: str) -> None:
+        self.values[name] = (self.values[name] + 1) % 6
+
+
+def measure_rate(initial: Any, successors: Any = None) -> float:
+    started = process_time()
+    result = check_machine(initial, successors, [is_valid])
+    return result.states / (process_time() - started)
+
+
 def main() -> int:
+    print(f"successors: {measure_rate(*MACHINES['tuple']):,.0f} states per second")
+    print(f"transitions: {measure_rate(Counters().machine):,.0f} states per second")
     ratios = []
     for name, machine in MACHINES.items():
         ratios.append(median(measure_ratio(*machine) for _ in range(ROUNDS)))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import gc
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy, deepcopy
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
+from pinfold.verify.machine_arguments import refuse_arguments, watch_arguments
 from pinfold.verify.machine_heap import Heap, HeapEncoder, SavedFacet
 from pinfold.verify.machine_objects import ABSENT, INSTANCE, SCALARS, list_facets
 from pinfold.verify.machine_states import BadMachine
@@ -92,14 +93,25 @@ class MachineSnapshot(NamedTuple):
     originals: list[SavedFacet]
 
 
-class Models:
-    """The models of a machine, with the events of every machine that shares one of them."""
+def find_machines(root: Any, *others: Any) -> list[Any]:
+    """Return the machines that these objects or their code can reach, nearest to `root` first."""
+    heap = Heap(map(type, (root, *(root.models if is_machine(root) else ()))))
+    for each in (root, *others):
+        heap.track(each, "machine")
+    return list(filter(is_machine, heap.tracked.values()))
 
-    def __init__(self, machine: Any) -> None:
+
+class Models:
+    """The models and triggers of every machine that `machine` or the `predicates` can reach."""
+
+    def __init__(self, machine: Any, predicates: Iterable[Any] = ()) -> None:
         if not machine.models:
             raise BadMachine("the machine must have a model")
         self._machine = machine
-        self._models = list(machine.models)
+        machines = find_machines(machine, *predicates)
+        self._models = list(
+            {id(model): model for each in machines for model in each.models}.values()
+        )
         if not all(
             INSTANCE in list_facets(each.__class__) and type(each) is each.__class__
             for each in self._models
@@ -107,9 +119,9 @@ class Models:
             raise BadMachine(
                 "a model cannot be a proxy or have only `__slots__`: use a plain class"
             )
-        self._prefixes = [
-            f"model[{n}]." * (len(self._models) > 1) for n in range(len(self._models))
-        ]
+        own = len(machine.models)
+        self._prefixes = [f"model[{n}]." * (own > 1) for n in range(own)]
+        self._prefixes += [f"other[{n}]." for n in range(len(self._models) - own)]
         self._fixed = [self._find_fixed_attributes(model) for model in self._models]
         self._machines: list[Any] = []
         self._scopes: list[tuple[Any, list[str]]] = []
@@ -120,9 +132,12 @@ class Models:
         self._current: MachineSnapshot | None = None
         self._was_accepted = self._has_fired = False
         self.steps: dict[str, tuple[Any, Any, str]] = {}
+        self.missing_arguments: BadMachine | None = None
+        """The refusal for the first step that read an argument, and continued without it."""
         self.trying = ""
         """The step that is running, or that raised. Otherwise it is empty."""
-        self._heap.track(machine, "machine")
+        for each in machines:
+            self._heap.track(each, "machine")
         self.save()  # tracks the classes, globals and machines that only attributes lead to
         self._wiring_copy = [*map(copy, self._wiring)]
         for prefix, model in zip(self._prefixes, self._models, strict=True):
@@ -131,6 +146,14 @@ class Models:
                     for trigger in _list_triggers(each):
                         suffix = f" (machine {number + 1})" * (prefix + trigger in self.steps)
                         self.steps[prefix + trigger + suffix] = each, model, trigger
+        self.has_automatic_triggers = any(
+            _is_automatic(each, trigger) for each in self._machines for trigger in each.events
+        )
+        if not self.steps:
+            raise BadMachine(
+                "the machine declares no trigger, and automatic to_STATE triggers are not tried: "
+                'declare each step, as in `add_transition("fail", "idle", "failed")`'
+            )
 
     def _find_fixed_attributes(self, model: Any) -> dict[str, Any]:
         """Return the attributes that the library gave a model, which may be a machine itself."""
@@ -139,7 +162,7 @@ class Models:
         return {
             name: value
             for name, value in vars(model).items()
-            if name in internals or _is_helper(value) or value is self._machine
+            if name in internals or _is_helper(value) or is_machine(value)
         }
 
     def _adopt(self, value: Any) -> list[Any] | None:
@@ -286,16 +309,17 @@ class Models:
         before = self._current
         self._current = None
         self.trying = label
+        reads: list[str] = []
         try:
-            with self._observe(machine):
+            with self._observe(machine), watch_arguments(machine, reads, _is_helper):
                 machine._get_trigger(model, trigger)  # `model.trigger` may be something else
         except Exception as error:
+            if reads:
+                raise refuse_arguments(label, reads[0]) from None
             frame = [*traceback.walk_tb(error.__traceback__)][-1][0]
             is_internal = str(frame.f_globals.get("__name__")).startswith("transitions.")
             if is_internal and isinstance(error, TypeError) and " required " in str(error):
-                raise BadMachine(
-                    f"trigger {label!r} needs arguments ({error}): add a trigger for each value"
-                ) from None
+                raise refuse_arguments(label, str(error)) from None
             if self._was_accepted or not (is_internal or _is_a(error, "MachineError")):
                 raise
             is_stock = type(machine).__module__.startswith("transitions.")
@@ -303,6 +327,8 @@ class Models:
                 self._current = before
             self.trying = ""
             return None
+        if reads and not self.missing_arguments:
+            self.missing_arguments = refuse_arguments(label, reads[0])
         after = self.save()
         self.trying = ""
         return after

@@ -20,7 +20,7 @@ from pinfold.verify.machine_heap import Heap
 from pinfold.verify.machine_replay import confirm_verdict
 from pinfold.verify.machine_search import STATES_MAX, LayoutMatters, MachineProblem, MachineSearch
 from pinfold.verify.machine_states import BadMachine, describe_change
-from pinfold.verify.machine_triggers import Models, is_machine
+from pinfold.verify.machine_triggers import Models, find_machines, is_machine
 
 
 @define(frozen=True)
@@ -107,7 +107,7 @@ def check_machine(
     models = None
     outside = Heap([successors])
     if successors is None:
-        models = Models(initial)
+        models = Models(initial, [*checks, goal])
         initial = models.save()
         successors = models.fire_triggers
     else:
@@ -130,9 +130,22 @@ def _find_verdict(search: MachineSearch) -> MachineResult:
     stop = search.run()
     count = len(search.states)
     models = search.problem.models
+    # Steps with arguments could change any verdict but a violation that was already reached.
+    if models and models.missing_arguments and not (stop and stop.outcome is CheckOutcome.SAFETY):
+        raise models.missing_arguments
     confirm_verdict(search, stop)
     if stop is None:
-        what = f"no violation in all {count:,} states" + ", but no step fired" * (not search.fired)
+        if not any(search.targets):
+            remedy = "`successors` must yield (label, next state) for the initial state"
+            if models:
+                remedy = (
+                    f"the initial state enables none of {', '.join(models.steps):.200}. Declare "
+                    'the step that enables one, as in `add_transition("start", "idle", "ready")`'
+                )
+            raise BadMachine(f"no step fired, so nothing was checked: {remedy}")
+        what = f"no violation in all {count:,} states"
+        if models and models.has_automatic_triggers:
+            what += "; automatic to_STATE triggers were not tried"
         unfired = [step for step in models.steps if step not in search.fired] if models else []
         return MachineResult(CheckOutcome.FINE.name, what, count, [], [], unfired)
     path = search.find_path(stop.number)
@@ -142,9 +155,16 @@ def _find_verdict(search: MachineSearch) -> MachineResult:
         what = f"{stop.what}; bound any value that grows. Last state: {latest:.200}"
         if models and (outside := {each.name for each in search.states[stop.number].originals}):
             what += f"; changed outside the model: {', '.join(sorted(outside))}"
+        if models:
+            what += ". A large machine is much faster to check as a `successors` function"
         return MachineResult(stop.outcome.name, what, count, [], [])
     steps = [search.arrivals[number][1] for number in path[1:]] + [stop.step] * bool(stop.step)
     return MachineResult(stop.outcome.name, stop.what, count, steps, trace)
+
+
+def _find_machine_of_model(model: Any) -> Any:
+    """Return the `transitions.Machine` that has this model, or None."""
+    return next((each for each in find_machines(model) if id(model) in map(id, each.models)), None)
 
 
 def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
@@ -163,6 +183,8 @@ def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
             names = runpy.run_path(f"{local}.py")  # another module, such as `queue`, shadows it
     except (Exception, SystemExit) as error:
         raise BadMachine(f"cannot load {module}: {type(error).__name__}: {error}") from error
+    if name in names and "successors" not in names and not is_machine(names[name]):
+        names = names | {name: _find_machine_of_model(names[name]) or names[name]}
     needed = [name, "invariants", *([] if is_machine(names.get(name)) else ["successors"])]
     if missing := [each for each in needed if each not in names]:
         raise BadMachine(f"{module} does not define {missing[0]!r}")

@@ -177,7 +177,7 @@ def test_declared_trigger_with_an_automatic_name_is_tried(name):
     options = {"graph_engine": "mermaid"} if "Graph" in name else {}
     edges = [["to_b", "a", "b"], ["back", "b", "a"]]
     machine = getattr(extensions, name)(states=[*"abc"], initial="a", transitions=edges, **options)
-    assert check_machine(machine, deadlocks=True).what == "no violation in all 2 states"
+    assert check_machine(machine, deadlocks=True).what.startswith("no violation in all 2 states")
 
 
 def test_invalid_trigger_that_is_handled_is_a_step():
@@ -247,6 +247,7 @@ def test_shared_list_differs_from_two_equal_lists():
 def check_counter(count):
     edges = [["tick", "a", "b", lambda: count() > 1_000]]
     machine = Machine(states=[*"ab"], initial="a", transitions=edges)
+    machine.add_transition("stay", "a", "a")
     return check_machine(machine, invariants=[lambda model: model.state == "a"])
 
 

@@ -104,8 +104,12 @@ def test_deadlocks_and_goals_are_options():
 
 def test_steps_that_never_fire_are_reported():
     machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "a", "b", "is_b"]])
+    with pytest.raises(BadMachine, match=r"no step fired.*none of go"):
+        check_machine(machine, invariants=[holds])
+    machine.add_transition("stay", "a", "a")
     assert str(check_machine(machine, invariants=[holds])) == (
-        "never fired: go\nFINE: no violation in all 1 states, but no step fired"
+        "never fired: go\n"
+        "FINE: no violation in all 1 states; automatic to_STATE triggers were not tried"
     )
 
 
@@ -127,7 +131,7 @@ def test_invariant_may_assert_instead_of_returning():
     def is_small(number):
         assert number < 6, "too large"
 
-    assert check_machine(0, lambda number: [], [is_small]).passed
+    assert check_machine(0, lambda number: [("stay", number)], [is_small]).passed
     result = check_machine(0, count_to_five, [is_small])
     assert result.trace[-1] == 6
     assert result.what.startswith("is_small: AssertionError('too large")
