@@ -98,9 +98,10 @@ def _allocate_tensor(like: Any, shape: tuple[int, ...]) -> Any:
 class PrefixCache:
     """A wrapper of `model.generate` with a persistent prefix cache.
 
-    It loads the prompt's longest cached prefix from `cache`, and stores the rest. `cache` is a
-    `LocalCache` or a connection to a cluster. Prompts are cached in chunks of `chunk_tokens`, under
-    `tenant`. The constructor hashes the weights, so create one object per model and keep it.
+    It loads the prompt's longest cached prefix from `cache`, and stores the rest with the reply.
+    `cache` is a `LocalCache` or a connection to a cluster. Tokens are cached in chunks of
+    `chunk_tokens`, under `tenant`. The constructor hashes the weights, so create one object per
+    model and keep it.
 
     For `transformers.pipeline`, assign `model.generate = cached.generate` and pass the model.
     """
@@ -190,9 +191,27 @@ class PrefixCache:
             self._warn_once(f"running uncached: {reason}")
             model_state = None
             tokens = []
-        if model_state is None or len(tokens) < self._chunk_tokens:
+        if model_state is None or not tokens:
             return self._generate_uncached(**arguments)
-        chain = chain_keys(
+        chain = self._make_chain(tokens, model_state)
+        past = _transformers.DynamicCache(config=self.model.config)
+        try:
+            stored = self._load_prefix(chain, len(tokens), model_state, past) if chain else 0
+        except PinfoldError as error:
+            self._warn_cache_failure(error)
+            stored = None  # skip the store, which would wait for the same outage
+        arguments.pop("past_key_values", None)
+        output = self._generate_uncached(**arguments | {self._cache_argument: past})
+        # The next prompt of a chat contains the reply. Its last token has no KV yet.
+        computed = getattr(output, "sequences", output)[0, : past.get_seq_length()].tolist()
+        if computed[: len(tokens)] == tokens:
+            chain = self._make_chain(computed, model_state)
+        if stored is not None and stored < len(chain) and not self._known.is_directory_down:
+            self._store_suffix(chain, stored, past)
+        return output
+
+    def _make_chain(self, tokens: list[int], model_state: _ModelState) -> list[Key]:
+        return chain_keys(
             tokens,
             model_state.identity,
             Layout(),
@@ -200,17 +219,6 @@ class PrefixCache:
             chunk_tokens=self._chunk_tokens,
             tenant=self._tenant,
         )
-        past = _transformers.DynamicCache(config=self.model.config)
-        try:
-            stored = self._load_prefix(chain, len(tokens), model_state, past)
-        except PinfoldError as error:
-            self._warn_cache_failure(error)
-            stored = len(chain)  # skip the store, which would wait for the same outage
-        arguments.pop("past_key_values", None)
-        output = self._generate_uncached(**arguments | {self._cache_argument: past})
-        if stored < len(chain) and not self._known.is_directory_down:
-            self._store_suffix(chain, stored, past)
-        return output
 
     def _identify_model(self) -> _ModelState:
         model = self.model

@@ -92,6 +92,13 @@ def test_longest_cached_prefix_is_loaded(cache, kind, caplog):
     assert list_engine_warnings(caplog) == []
 
 
+@pytest.mark.parametrize(("prompt", "reply", "hit"), [(60, 5, 64), (120, 8, 64), (120, 9, 128)])
+def test_next_turn_loads_the_reply(cache, prompt, reply, hit):
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    chat = cached.generate(PROMPT[:, :prompt], max_new_tokens=reply, suppress_tokens=[0, 2])
+    assert count_hit_tokens(cached, torch.cat([chat, PROMPT[:, :6]], 1)) == hit
+
+
 def test_keys_and_values_of_different_shapes_are_cached(cache):
     model = make_tiny_model("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
     cached = make_prefix_cache(model, cache)
