@@ -41,8 +41,13 @@ if TYPE_CHECKING:
 def __getattr__(name: str) -> object:
     """Import the chaos tools on first use, so that the conformance suites work without ZeroMQ."""
     if name in ("ChaosCluster", "ClusterOptions", "InjectedFault"):
-        from pinfold.testing.chaos import cluster
-
+        try:
+            from pinfold.testing.chaos import cluster
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(
+                f"{name} needs {error.name}: pip install '.[server,testing]' in a clone",
+                name=error.name,
+            ) from error
         return getattr(cluster, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -20,10 +20,18 @@ def chaos_options() -> ClusterOptions:
 
 
 @pytest.fixture
-def chaos_cluster(chaos_options: ClusterOptions) -> Iterator[ChaosCluster]:
+def chaos_shared_memory() -> bool:
+    """Whether `chaos_cluster` uses shared memory, and so refuses network faults."""
+    return False
+
+
+@pytest.fixture
+def chaos_cluster(
+    chaos_options: ClusterOptions, chaos_shared_memory: bool
+) -> Iterator[ChaosCluster]:
     """A running `ChaosCluster`.
 
     By default it has a directory, the nodes n1, n2 and n3, and a shared store named `shared`.
     """
-    with ChaosCluster(chaos_options) as cluster:
+    with ChaosCluster(chaos_options, shared_memory=chaos_shared_memory) as cluster:
         yield cluster

@@ -3,15 +3,23 @@
 Only lower bounds on time are asserted.
 """
 
+import multiprocessing
+import os
+import re
 import socket
+import subprocess
 import sys
 import time
 from contextlib import contextmanager
 from itertools import count
+from multiprocessing import forkserver
+from pathlib import Path
 
 import pytest
 
 import pinfold
+from pinfold.core.ids import group_id
+from pinfold.processes.cluster import ClusterError
 from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster, ClusterOptions
 
@@ -22,6 +30,7 @@ VALUES = {"node.dram": "16MiB", "node.ssd": "16MiB", "directory.node_lease": "60
 
 @pytest.fixture(name="cluster", scope="module")
 def cluster_fixture():
+    forkserver.ensure_running()  # as after an earlier test, so that it lacks the cluster's path
     with ChaosCluster(ClusterOptions(nodes=("n1", "n2"), values=VALUES)) as running:
         yield running
 
@@ -164,3 +173,75 @@ def test_invalid_fault_arguments_are_rejected(cluster):
         cluster.latency("n1", ms=-1)
     with pytest.raises(ValueError, match="invalid process name"):
         cluster.environment("../x")
+
+
+READER = """
+from pinfold import CallFailed, connect
+with connect({endpoint!r}) as cache:
+    cache.get_cache({spared!r})
+    try:
+        cache.get_cache({blocked!r}, timeout_ms=1_000)
+    except CallFailed:
+        raise SystemExit(7)
+"""
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver", "subprocess"])
+def test_partition_reaches_child_processes(cluster, cache, method):
+    spared = group_id(put_group(cache, node="n2"))
+    blocked = group_id(put_group(cache, node="n1"))
+    source = READER.format(endpoint=cluster.endpoint, spared=spared, blocked=blocked)
+    with cluster.partition("n1", "client"):
+        if method == "subprocess":
+            assert subprocess.call([sys.executable, "-c", source]) == 7
+        else:
+            child = multiprocessing.get_context(method).Process(target=exec, args=(source, {}))
+            child.start()
+            child.join()
+            assert child.exitcode == 7
+
+
+def test_client_without_the_agent_fails_a_network_fault(cluster, cache):
+    group = group_id(put_group(cache, node="n1"))
+    source = READER.format(endpoint=cluster.endpoint, spared=group, blocked=group)
+    command = [sys.executable, "-E", "-c", source + "    input('connected')"]
+    fault = cluster.partition("n1", "client")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout.read(9) == b"connected"
+        with pytest.raises(ClusterError, match=f"cannot reach process {child.pid}"):
+            fault.heal()
+        with pytest.raises(ClusterError, match=f"cannot reach process {child.pid}"):
+            cluster.partition("n1")
+        child.communicate(b"\n")
+    cluster.partition("n1", "client").heal()
+    assert cache.get_cache(group).data
+
+
+def test_process_and_disk_faults_run_with_shared_memory():
+    path = os.environ.get("PYTHONPATH")
+    options = ClusterOptions(nodes=("n1",), stores=(), values=VALUES)
+    with ChaosCluster(options, shared_memory=True) as local:
+        cache = local.connect()
+        key = put_group(cache, 1 << 20)
+        node = local.member("n1").pid
+        local.wait_until(lambda: cache.get_cache(key) and list_memfds(node) & list_memfds("self"))
+        with pytest.raises(ClusterError, match="shared memory bypasses"):
+            local.partition("n1")
+        with local.fill_disk("n1"), pytest.raises(pinfold.CallFailed):
+            put_group(cache, tier=pinfold.Tier.SSD, timeout_ms=1_000)
+        local.kill("n1")
+        with pytest.raises(pinfold.CallFailed):
+            put_group(cache, timeout_ms=300)
+    assert os.environ.get("PYTHONPATH") == path
+
+
+def list_memfds(pid):
+    """Return the inodes of the shared memory that a process has mapped."""
+    return set(re.findall(r"(\d+) +/memfd:", Path(f"/proc/{pid}/maps").read_text()))
+
+
+def test_missing_extra_is_named():
+    source = "import sys; sys.modules['zmq'] = None; from pinfold.testing import ChaosCluster"
+    done = subprocess.run([sys.executable, "-E", "-c", source], capture_output=True, check=False)
+    assert b"[server,testing]" in done.stderr.splitlines()[-1]

@@ -14,6 +14,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from pinfold.testing.chaos.bypass import BypassLog
 from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay
 from pinfold.testing.chaos.resources import install_thread_limit
 from pinfold.testing.chaos.rules import POLL_S, Rules
@@ -26,16 +27,30 @@ ACTOR: Final[ContextVar[str | None]] = ContextVar("actor", default=None)
 None means the process's name, and "" exempts the connections from all faults.
 """
 
+CLIENT: Final = "client"
 SITECUSTOMIZE: Final = """\
 import importlib.machinery, os, runpy, sys
 here = os.path.dirname(__file__)
-shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", \
-[path for path in sys.path if path != here])
+later = sys.path[sys.path.index(here) + 1 :]
+shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", later)
 if shadowed is not None:
     runpy.run_path(shadowed.origin)
-from pinfold.testing.chaos.agent import install
-install(here)
+try:
+    from {module} import {function}
+except ImportError:
+    pass  # another Python installation; the servers report it if it connects
+else:
+    {function}(here)
 """
+
+
+def write_sitecustomize(folder: Path, function: Callable[[str], None]) -> None:
+    """Make each interpreter with `folder` on its path call `function(folder)` at startup."""
+    folder.mkdir(parents=True, exist_ok=True)
+    source = SITECUSTOMIZE.format(module=function.__module__, function=function.__name__)
+    partial = folder / "sitecustomize.part"  # a process may be starting from this folder
+    partial.write_text(source, encoding="utf-8")
+    partial.rename(folder / "sitecustomize.py")
 
 
 class Agent(Resolver):
@@ -102,15 +117,26 @@ class Agent(Resolver):
         return None
 
 
+def install_network_agent(folder: Path, name: str) -> Rules:
+    """Apply the network faults in `folder` to this process. A later agent overrides this one."""
+    rules = Rules(folder)
+    Agent(rules, name)
+    atexit.register(time.sleep, REFUSAL_S)  # let the relay forward the last messages
+    return rules
+
+
+def install_in_server(folder: str) -> None:
+    install(folder)
+    BypassLog(Path(folder).parents[1]).record_local_peers()
+
+
 def install(folder: str) -> None:
     """Install the fault hooks at interpreter startup.
 
     The last component of the path `folder` is the process's name in fault rules.
     """
     agent_folder = Path(folder)
-    rules = Rules(agent_folder.parents[1])
-    Agent(rules, agent_folder.name)
+    rules = install_network_agent(agent_folder.parents[1], agent_folder.name)
     StorageFaults(rules, agent_folder.name).install()
     install_thread_limit(rules, agent_folder.name)
     (agent_folder / "installed").touch()
-    atexit.register(time.sleep, REFUSAL_S)  # let the relay forward the last messages

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -27,13 +27,22 @@ from pinfold.processes.cluster import (
 )
 from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.settings.sources import Config
-from pinfold.testing.chaos.agent import ACTOR, SITECUSTOMIZE, Agent
+from pinfold.testing.chaos.agent import (
+    ACTOR,
+    Agent,
+    install,
+    install_in_server,
+    write_sitecustomize,
+)
+from pinfold.testing.chaos.agent import CLIENT as CLIENT
+from pinfold.testing.chaos.bypass import BypassLog
+from pinfold.testing.chaos.children import InheritedAgent
 from pinfold.testing.chaos.relay import HOST
 from pinfold.testing.chaos.resources import RESOURCES, lower_limit
 from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
 from pinfold.transport.keys import strip_public_key
 
-CLIENT: Final = "client"
+NETWORK_FAULTS: Final = ("cut", "latency", "bandwidth", "dns")
 Names = str | Iterable[str]
 
 
@@ -59,13 +68,23 @@ class ChaosCluster(LocalCluster):
 
     Use it as a context manager, from one thread at a time.
 
-    Faults address processes by name: `"directory"`, a node, `"client"` (this process), or a name
-    given to `connect` or `spawn`. `"*"` means all others. An unknown name raises ValueError.
-    `kill`, `terminate`, `restart`, `pause` and `resume` take a name.
+    Faults address processes by name: `"directory"`, a node, `"client"` (this process and its
+    children), or a name given to `connect` or `spawn`. `"*"` means all others. An unknown name
+    raises ValueError. `kill`, `terminate`, `restart`, `pause` and `resume` take a name.
+
+    A network fault that a client bypasses raises ClusterError, when it starts or ends. With
+    `shared_memory`, processes use Unix sockets and shared memory, and network faults are refused.
     """
 
-    def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
+    def __init__(
+        self,
+        options: ClusterOptions | None = None,
+        config: Config | None = None,
+        *,
+        shared_memory: bool = False,
+    ) -> None:
         super().__init__(options, config)
+        self._shared_memory = shared_memory
         self._active: dict[object, list[Rule]] = {}
         self._ports: dict[str, int] = {}
         self._clients = {CLIENT}
@@ -151,8 +170,9 @@ class ChaosCluster(LocalCluster):
         Paused processes are resumed, and killed ones are restarted.
         """
         heal_fault: Any
-        for heal_fault in reversed(list(self._active)):
-            heal_fault()
+        with ExitStack() as faults:  # heals all of them, even if one raises
+            for heal_fault in self._active:
+                faults.callback(heal_fault)
         members = (self._spawned | self._members).values()
         for member in members:
             if member.alive and member.paused:
@@ -188,11 +208,10 @@ class ChaosCluster(LocalCluster):
         """
         self._register_process_name(name)
         folder = self._folder / "agents" / name
-        if not folder.exists():
-            folder.mkdir(parents=True)
-            (folder / "sitecustomize.py").write_text(SITECUSTOMIZE, encoding="utf-8")
+        write_sitecustomize(folder, install_in_server if name in self._members else install)
         environment = super().environment(name)
-        return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{environment['PYTHONPATH']}"}
+        rest = self._inherited.remove_from(environment["PYTHONPATH"])
+        return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{rest}"}
 
     def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> ClusterProcess:
         """Start any program as the process `name`, and wait until it listens on `port`, if given.
@@ -264,10 +283,13 @@ class ChaosCluster(LocalCluster):
     def stop(self) -> None:
         """End all faults, close the connections and stop all processes."""
         agent, self._agent = self._agent, None
+        bypassing: list[int] = []
         try:
             if agent is not None:
+                self._inherited.withdraw()
+                bypassing = self._find_bypassing_clients()
                 self._active.clear()
-                self._rules.publish([], self._ports)
+                self._publish_rules()
             while self._connections:
                 self._connections.pop().close()
         finally:
@@ -277,6 +299,7 @@ class ChaosCluster(LocalCluster):
             super().stop()
             if agent is not None:
                 agent.close()
+        _refuse_bypassing_clients(bypassing)
 
     def _prepare_cluster(self) -> None:
         if self._agent is None:
@@ -284,8 +307,11 @@ class ChaosCluster(LocalCluster):
             self._folder = self.data / "run" / "chaos"
             self._folder.mkdir(exist_ok=True)
             self._rules = Rules(self._folder)
+            self._bypass_log = BypassLog(self._folder)
+            self._inherited = InheritedAgent(self._folder)
             self._agent = Agent(self._rules, CLIENT)
             self._publish_rules()
+            self._inherited.export()
 
     def _spawn(self, member: ClusterProcess) -> None:
         if member.name in self._members:
@@ -347,6 +373,8 @@ class ChaosCluster(LocalCluster):
     def _inject_network_fault(
         self, kind: str, a: Names, b: Names, value: float, one_way: bool
     ) -> InjectedFault:
+        if self._shared_memory:
+            raise ClusterError("shared memory bypasses network faults: use shared_memory=False")
         sources = self._parse_process_names(a)
         targets = self._parse_process_names(b)
         # If one side lists several processes, expand "*" on the other side to the unlisted
@@ -383,17 +411,43 @@ class ChaosCluster(LocalCluster):
             raise ClusterError("the cluster is not running")
 
         def heal() -> None:
-            if self._active.pop(heal, None):
+            if heal in self._active:
+                bypassing = self._find_bypassing_clients()
+                del self._active[heal]
                 undo()
                 self._publish_rules()
+                _refuse_bypassing_clients(bypassing)
 
+        # The first look forgets the clients that exited before this fault.
+        bypassing = self._find_bypassing_clients()
         self._active[heal] = rules
+        if bypassing := bypassing or self._find_bypassing_clients():
+            del self._active[heal]
+            undo()
+            _refuse_bypassing_clients(bypassing)
         self._publish_rules()
         return InjectedFault(heal)
 
+    def _list_active_rules(self) -> list[Rule]:
+        return [rule for rules in self._active.values() for rule in rules]
+
+    def _find_bypassing_clients(self) -> list[int]:
+        """Return the process IDs of the clients that escape an active network fault."""
+        pids = self._bypass_log.take_process_ids()
+        has_fault = any(rule.kind in NETWORK_FAULTS for rule in self._list_active_rules())
+        return pids if has_fault else []
+
     def _publish_rules(self) -> None:
-        self._rules.publish(
-            [rule for rules in self._active.values() for rule in rules], self._ports
+        # The agents relay only the connections to published ports.
+        self._rules.publish(self._list_active_rules(), {} if self._shared_memory else self._ports)
+
+
+def _refuse_bypassing_clients(pids: list[int]) -> None:
+    if pids:
+        raise ClusterError(
+            f"network faults cannot reach process {', '.join(map(str, pids))}, which connected "
+            "without the chaos agent: start it after the cluster, with this process's PYTHONPATH, "
+            "and without python -I, -E or -S"
         )
 
 
