@@ -315,7 +315,7 @@ def run_replay_command(
         "replay",
         capacity=replay.capacity,
         faults=False,
-        spill=not (replay.is_chunked and capacity),
+        tiered=not (replay.is_chunked and capacity),
         **values,
     )
     extra_args = ["--policy", options.policy, *trace_options.to_arguments()]

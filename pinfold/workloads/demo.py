@@ -25,7 +25,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from attrs import asdict, define
+from attrs import asdict, define, evolve
 
 from pinfold.core.directory.policy.policies import ADAPTIVE
 from pinfold.core.errors import WorldError
@@ -74,7 +74,7 @@ class WorkloadOptions:
       blocks, and None means enough for all of them.
     - `keep`: whether to keep the cluster's folder after the run.
     - `minutes`: the duration of a soak test, which is not limited by `requests`.
-    - `spill`: whether the shared store adds to `capacity`.
+    - `tiered`: whether to use SSDs and the shared store. Otherwise all of `capacity` is DRAM.
     """
 
     job: str
@@ -90,7 +90,7 @@ class WorkloadOptions:
     keep: bool = False
     minutes: float = 0.0
     run: int = RECOMMENDED_RUN
-    spill: bool = True
+    tiered: bool = True
 
 
 @define(frozen=True)
@@ -138,7 +138,7 @@ def make_settings(options: WorkloadOptions, capacities: TierCapacities) -> dict[
         "directory.grace": "100ms",
         "directory.scan": "1s",
         "directory.eviction": options.policy,
-        "directory.spill": str(options.spill).lower(),
+        "directory.spill": str(options.tiered).lower(),
         "directory.check_all_every": "1000",
     }
 
@@ -215,6 +215,8 @@ class WorkloadRun:
         elif capacity == 0:
             capacity = blocks // 3
         capacities = TierCapacities.split_total_capacity(capacity, options.group_blocks)
+        if not options.tiered:
+            capacities = evolve(capacities, dram=capacities.dram + capacities.ssd, ssd=0)
         self.report.settings = asdict(
             options,
             filter=lambda attribute, _: attribute.name not in ("job", "seed", "keep", "minutes"),
@@ -325,7 +327,7 @@ class WorkloadRun:
         worker_options = {
             "job": asdict(self._make_worker_options(cluster, "mover", 0)),
             "nodes": NODES,
-            "stores": (STORE,) if self.options.spill else (),
+            "stores": (STORE,) if self.options.tiered else (),
         }
         self._start_worker(pool, "mover", "mover", worker_options, "moves")
 
