@@ -18,7 +18,7 @@ PROMPT_BLOCK_TOKENS: Final = 16
 """Tokens per hash of a prompt, as in vLLM's own cache."""
 
 _TEXT_PARTS: Final = ("text", "input_text", "output_text")
-_TEMPLATE_FIELDS: Final = (
+_TEMPLATE_FIELDS: Final[tuple[str, ...]] = (
     "tools",
     "documents",
     "reasoning_effort",

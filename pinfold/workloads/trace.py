@@ -241,7 +241,7 @@ class _Parser:
         session = self._find_session(row)
         if "delay" in row and session is None:
             raise BadRecord("delay counts from a session's previous turn, so it needs session_id")
-        scope = {name: row[name] for name in _NAMESPACE_FIELDS if name in row}
+        scope: Row = {name: row[name] for name in _NAMESPACE_FIELDS if name in row}
         if row.get("hash_id_scope") == "local":
             scope["session"] = session
         return TraceRequest(
