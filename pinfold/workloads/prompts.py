@@ -18,6 +18,8 @@ PROMPT_BLOCK_TOKENS: Final = 16
 """Tokens per hash of a prompt, as in vLLM's own cache."""
 
 _TEXT_PARTS: Final = ("text", "input_text", "output_text")
+_MESSAGE_FIELDS: Final = ("name", "tool_calls", "function_call", "reasoning_content", "reasoning")
+"""The fields besides role and content that templates render. Others are a log's own metadata."""
 _TEMPLATE_FIELDS: Final[tuple[str, ...]] = (
     "tools",
     "documents",
@@ -113,7 +115,7 @@ def _render_generic_chat(chat: list[Row], options: Row) -> str:
     """Lay out a chat as most templates do: the tools, and then the messages in order."""
     parts = [_format_fields(options)]
     for message in chat:
-        rest = {name: value for name, value in message.items() if name not in ("role", "content")}
+        rest = {name: value for name, value in message.items() if name in _MESSAGE_FIELDS}
         parts.append(f"<{message['role']}>\n{message['content']}{_format_fields(rest)}\n")
     return "".join(parts)
 
@@ -163,7 +165,7 @@ def _load_tokenizer(name: str) -> Any:
             source = path.parent if path.is_file() else name
             tokenizer = library.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
     except Exception as error:
-        reason = str(error).strip().partition("\n")[0]
+        reason = " ".join(str(error).split())
         raise TraceError(name, 0, f"cannot be loaded as a tokenizer: {reason}") from error
     # A folder with only config.json loads as a tokenizer without a vocabulary.
     if len(tokenizer) <= len(tokenizer.all_special_ids):

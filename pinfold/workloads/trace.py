@@ -20,6 +20,7 @@ from typing import Any, Final
 from attrs import define, evolve
 
 from pinfold.workloads.prompts import PROMPT_BLOCK_TOKENS, PromptHasher, hash_to_id
+from pinfold.workloads.trace_file import LINE_BYTES_MAX as LINE_BYTES_MAX
 from pinfold.workloads.trace_file import BadRecord, Progress, decode_record, read_lines
 from pinfold.workloads.trace_file import TraceError as TraceError
 from pinfold.workloads.trace_formats import Row, list_rows

@@ -126,6 +126,11 @@ def test_delays_interleave_sessions(save, start):
     assert [each.hash_ids[0] for each in sort_by_timestamp(read_trace(log))] == [1, 2, 3, 4, 5]
 
 
+def test_message_metadata_is_not_part_of_the_prompt(save, query):
+    log = save(*({"messages": [CHAT[0] | {"id": number}, *CHAT]} for number in range(2)))
+    assert query("plan", log)["unbounded_hit_rate"] == 0.5
+
+
 def test_qwen_turns_join_their_parents_session(save):
     parents = {1: -1, 2: -1, 3: 1, 4: 3}
     rows = [{"chat_id": n, "parent_chat_id": parents[n], "hash_ids": [n]} for n in parents]
