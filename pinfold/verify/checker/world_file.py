@@ -151,7 +151,7 @@ class WorldFile:
     ordered: bool = False
     """Whether messages and storage I/O finish in one fixed order (`scheduling.py`)."""
     runs: bool = False
-    """Whether nodes store runs, of up to two chunks. Such a world cannot have shared stores."""
+    """Whether nodes store runs, of up to two chunks. Their heads must stay out of stores."""
     fault_first: bool = False
     """Whether an ordered world injects its first possible fault at once, instead of anywhere."""
     protocol_checks: bool = True
