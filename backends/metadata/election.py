@@ -20,6 +20,7 @@ from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_roll
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
 REACH: Final = b"c/reach/"
+WARNINGS: Final = b"c/warnings/"
 RENEWALS_PER_LEASE: Final = 6
 
 
@@ -53,6 +54,9 @@ class Election:
         """The replication lag that each live standby reports, by name."""
         self.reach: dict[str, frozenset[str]] = {}
         """The nodes that each other ready standby reaches. An older standby reports none."""
+        self.own_warnings: list[str] = []
+        """Lines that this directory publishes as a standby, for the leader's status."""
+        self.standby_warnings: dict[str, list[str]] = {}
         self._vacant_since_s: float | None = None
         self.has_older_standby = False
         """Whether a standby predates runs. A later one writes its lag with a plus sign."""
@@ -128,6 +132,13 @@ class Election:
             and name != self.name
             and now - seen[key].at_s < self._lease_s / 2
         }
+        # Warnings count only if they were written with the standby's latest report.
+        self.standby_warnings = {
+            name: entry.value.decode().splitlines()
+            for name in self.lags_ms
+            if (entry := view[WARNINGS + name.encode()]).mod_revision
+            == view[STANDBYS + name.encode()].mod_revision
+        }
         self._vacant_since_s = (self._vacant_since_s or now) if is_vacant else None
         if self._vacant_since_s and any(len(each) > len(nodes) for each in self.reach.values()):
             # Give a standby that reaches more nodes a head start.
@@ -140,6 +151,7 @@ class Election:
                 etcd.make_put(LEADER, self._value),
                 *[etcd.make_delete(key) for key in gone],
                 *[etcd.make_delete(REACH + key.removeprefix(STANDBYS)) for key in gone],
+                *[etcd.make_delete(WARNINGS + key.removeprefix(STANDBYS)) for key in gone],
             ]
             self.leading = bool(
                 etcd.run_transaction(
@@ -157,7 +169,10 @@ class Election:
         elif is_due and lag_ms is not None:
             report = f"+{lag_ms} {self._address}".encode()
             reach = etcd.make_put(REACH + self.name.encode(), " ".join(sorted(nodes)).encode())
-            etcd.run_transaction([], [etcd.make_put(standby_key, report), reach], timeout_s)
+            writes = [etcd.make_put(standby_key, report), reach]
+            if warnings := "\n".join(self.own_warnings).encode(errors="replace"):
+                writes.append(etcd.make_put(WARNINGS + self.name.encode(), warnings))
+            etcd.run_transaction([], writes, timeout_s)
             self._last_write_s = now
         self._first_seen = seen
 

@@ -11,8 +11,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 from pinfold.backends.base import (
@@ -24,6 +22,8 @@ from pinfold.backends.base import (
     StoreLibraryMissing,
     StoreUnreachable,
 )
+from pinfold.backends.metadata.etcd_credentials import CredentialFile
+from pinfold.watching import ChangeLog
 
 try:
     import grpc
@@ -118,16 +118,6 @@ def prefix_range_end(prefix: bytes) -> bytes:
     return stem[:-1] + bytes([stem[-1] + 1])
 
 
-def _read_credentials(file: str) -> bytes | None:
-    try:
-        content = Path(file).expanduser().read_bytes() if file else None
-    except OSError as error:
-        raise StoreDenied(f"cannot read the etcd credentials in {file}: {error.strerror}") from None
-    if content == b"":  # gRPC aborts the process on a certificate without a key
-        raise StoreDenied(f"cannot read the etcd credentials in {file}: the file is empty")
-    return content
-
-
 class _Channel:
     """A connection that closes when it is dropped. `tls` has the CA, key and certificate."""
 
@@ -153,7 +143,7 @@ class EtcdClient:
     """A connection to an etcd cluster, for the keys under `prefix`.
 
     `endpoints` are `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, TLS is enabled if a
-    certificate file is given. The credential files are read again after each failed request.
+    certificate file is given. Renewed credential files are used after the next failed request.
     """
 
     def __init__(
@@ -167,6 +157,7 @@ class EtcdClient:
         user: str = "",
         password_file: str = "",
         retry_period_s: float = RETRY_PERIOD_S,
+        log: ChangeLog | None = None,
     ) -> None:
         self.name = f"{prefix} in etcd at {','.join(endpoints)}"
         self.retry_period_s = retry_period_s
@@ -178,9 +169,27 @@ class EtcdClient:
         self._user = user
         self._token = ""
         self._member = self._revision = 0
-        self._files = ca_file, key_file, cert_file, password_file
-        *self._tls, self._password = [_read_credentials(file) for file in self._files]
-        self._channels = [_Channel(endpoint, self._tls) for endpoint in endpoints]
+        self._tls_files = [
+            CredentialFile(file, log, is_pem=True) if file else None
+            for file in (ca_file, key_file, cert_file)
+        ]
+        self._password = CredentialFile(password_file, log, is_pem=False) if password_file else None
+        self.credentials = [file for file in (*self._tls_files, self._password) if file]
+        self._channels = [_Channel(endpoint, self._get_tls()) for endpoint in endpoints]
+
+    def _get_tls(self) -> list[bytes | None]:
+        return [file.text.encode() if file else None for file in self._tls_files]
+
+    def _get_password(self) -> str:
+        return self._password.text.rstrip("\r\n") if self._password else ""
+
+    def _is_password_outdated(self, sent: str) -> bool:
+        is_changing = self._password is not None and self._password.watch.is_settling
+        return is_changing or sent != self._get_password()
+
+    def refresh_credentials(self) -> None:
+        for file in self.credentials:
+            file.refresh()
 
     def close(self) -> None:
         for channel in self._channels:
@@ -192,7 +201,7 @@ class EtcdClient:
         After StoreUnreachable, the request may still take effect.
         """
         if self._user and not self._token and method != "Authenticate":
-            password = (self._password or b"").decode("utf-8-sig", "replace").rstrip("\r\n")
+            password = self._get_password()
             self._token = self.call_once(
                 "Authenticate", 3 * timeout_s, name=self._user, password=password
             ).token
@@ -227,6 +236,8 @@ class EtcdClient:
             or "user name is empty" in detail
         ):
             self._token = ""
+        elif method == "Authenticate" and self._is_password_outdated(fields["password"]):
+            detail += "; the password is being renewed"
         elif code == "PERMISSION_DENIED" or re.search(
             "etcdserver: (authentication|user name|permission)", detail
         ):
@@ -243,10 +254,9 @@ class EtcdClient:
 
     def _reconnect_if_needed(self, member: int) -> None:
         """Replace a channel that keeps failing, or whose certificates have been renewed."""
-        with suppress(StoreDenied):  # a file is being replaced
-            *self._tls, self._password = [_read_credentials(file) for file in self._files]
+        self.refresh_credentials()
         channel = self._channels[member]
-        tls = self._tls
+        tls = self._get_tls()
         patience_s = 0.25 if channel.has_responded else CONNECT_PERIOD_S
         is_stuck = channel.failures > 1 and time.monotonic() > channel.opened_s + patience_s
         if is_stuck or channel.tls != tls:

@@ -25,7 +25,7 @@ from pinfold.settings.keys import (
     edit_allowlist,
     key_file_path,
     load_client_key,
-    read_allowlist,
+    read_allowlist_to_edit,
     read_key,
 )
 from pinfold.settings.site import CELLS_NAME
@@ -142,7 +142,7 @@ def _check_site_owns_stores(targets: dict[str, Settings]) -> dict[str, str]:
 
 
 def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
-    if change(roles := read_allowlist(file)) != roles:
+    if change(roles := read_allowlist_to_edit(file)) != roles:
         with edit_allowlist(file) as roles:
             changed = change(roles)
             roles.clear()

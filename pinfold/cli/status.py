@@ -36,6 +36,7 @@ from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.client import CallFailed
 from pinfold.loops.hit_curve import compute_estimated_hit_rates
+from pinfold.loops.ignored_files import list_ignored_files
 from pinfold.loops.stats import TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.latency import (
@@ -178,6 +179,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             if estimates := ", ".join(f"{size}x {rate:.1%}" for size, rate in rates.items()):
                 lines.append(f"estimated hit rate of LRU by capacity: {estimates}")
             summary["broken_links"] = list_broken_links(dict(report.counters))
+            summary["ignored_files"] = list_ignored_files(dict(report.counters))
             summary["unhealthy"] = unhealthy = _find_unhealthy_components(
                 report, list(unresponsive)
             )
@@ -334,6 +336,7 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
         f"standby      {name}, lag {format_rounded_time(1_000 * ms)}" for name, ms in lags.items()
     ]
     lines += [f"broken link  {link}" for link in list_broken_links(counters)]
+    lines += [f"warning      {problem}" for problem in list_ignored_files(counters)]
     if size:
         warning = (
             ": near its quota, where writes stop" if size["used"] > 0.8 * size["quota"] else ""

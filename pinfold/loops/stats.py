@@ -59,6 +59,7 @@ from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat, Part
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
 from pinfold.core.runs import count_chunk_starts
+from pinfold.loops.ignored_files import FILE_PREFIX
 from pinfold.loops.traces import Tracer, derive_traceparent_for_move, extract_trace
 from pinfold.transport.base import Counters
 
@@ -121,6 +122,8 @@ def can_see_counter(name: str, session_prefix: str) -> bool:
 
     `session_prefix` is the caller's tenant followed by a slash, or "" if the caller may see all.
     """
+    if name.startswith(FILE_PREFIX):  # it may quote a line of the allowlist
+        return not session_prefix
     return (
         not session_prefix
         or not name.startswith(TENANT_PREFIX)

@@ -28,6 +28,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.core.limits import TenantLimits
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.ignored_files import make_file_counters
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
 from pinfold.metrics.traces import make_tracer
@@ -74,6 +75,7 @@ class DirectoryProcess:
         self._make_wire = make_wire or self._make_zmq_transport
         self._key: KeyPair | None = None
         self._allowlist: Allowlist | None = None
+        self._allowlist_file: AllowlistFile | None = None
 
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code.
@@ -127,6 +129,9 @@ class DirectoryProcess:
             )
             loop.stats.tracer = make_tracer()
             loop.store = store
+            if self._allowlist_file is not None:
+                watch = self._allowlist_file.watch
+                loop.extra_counters = lambda: make_file_counters([watch.problem])
             if self._allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
                 self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
                 loop.stats.count_event("without_keys")
@@ -197,7 +202,10 @@ class DirectoryProcess:
         """Load the directory's access key and allowlist, if configured. Raises KeyFileError."""
         self._key = load_server_key(self.settings.keys, DIRECTORY)
         if self._key is not None:
-            self._allowlist = Allowlist(AllowlistFile(allowlist_path(self.settings.keys)))
+            self._allowlist_file = AllowlistFile(allowlist_path(self.settings.keys), self.log)
+            self._allowlist = Allowlist(self._allowlist_file)
+            if not self._allowlist.version:  # the file is missing or empty
+                self._allowlist.replace_roles({})
 
     def _make_zmq_transport(self, store_id: str) -> ServerWire:
         directory_settings = self.settings.directory

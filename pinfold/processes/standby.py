@@ -8,6 +8,7 @@ It exits only on request, or on an error that waiting cannot fix.
 from __future__ import annotations
 
 import gc
+import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
@@ -37,6 +38,7 @@ from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.ignored_files import PROBLEM_CHARS_MAX, make_file_counters
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
 from pinfold.loops.stats import describe_readiness
@@ -52,7 +54,12 @@ from pinfold.processes.serving import (
 from pinfold.processes.standby_links import NodeProber, StandbyWire
 from pinfold.processes.yielding import Claims, ReachComparison, Tenure
 from pinfold.settings import Settings, etcd, make_transport_limits
-from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
+from pinfold.settings.keys import (
+    AllowlistFile,
+    allowlist_path,
+    describe_role_change,
+    load_server_key,
+)
 from pinfold.settings.sources import ConfigError
 from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
 from pinfold.transport.zmq import ServerWire
@@ -91,19 +98,16 @@ class ElectedDirectory:
         # failover.
         with self._open_server_transport(ServerWire, "", None) as wire:
             self._address = wire.address
-        self._etcd = etcd.connect_etcd(settings)
+        self._etcd = etcd.connect_etcd(settings, log)
         name = strip_public_key(self._address).partition("://")[2].replace("/", "_")
         self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000, self._address)
         self._allowlist = SharedAllowlist(self._etcd)
         self._compactor = Compactor(self._etcd, settings.etcd.history_ms / 1_000)
         self._allowlist_file = (
-            None if self._key is None else AllowlistFile(allowlist_path(settings.keys))
+            None if self._key is None else AllowlistFile(allowlist_path(settings.keys), log)
         )
-        self._unmerged_roles = (
-            self._allowlist_file()
-            if self._allowlist_file is not None and self._allowlist_file.file.exists()
-            else None
-        )
+        self._unmerged_roles: dict[str, str] | None = None
+        self._logged_roles: dict[str, str] = {}
         self._has_keys = self._key is None
         self._store: EtcdStore | None = None
         self._loop: DirectoryLoop | None = None
@@ -133,6 +137,7 @@ class ElectedDirectory:
             campaign = self._start_periodic_thread(self._run_election_step, POLL_S, stop)
             self._start_periodic_thread(self._measure_etcd_usage, 5.0, stop)
             self._start_periodic_thread(self._sync_allowlist, 0.25, stop)
+            self._start_periodic_thread(self._check_files, 0.25, stop)
             # Every directory compacts, because a term may be shorter than `etcd.history`.
             self._start_periodic_thread(
                 self._compactor.step, self.settings.etcd.history_ms / 4_000, stop
@@ -415,15 +420,31 @@ class ElectedDirectory:
         # Until the store has been opened, the allowlist may be another site's or cell's.
         if self._allowlist_file is not None and (self._has_keys or self._store is not None):
             self._allowlist.read()
-            if (
-                self._allowlist_file.file.exists()
-                and (edited := self._allowlist_file()) is not None
-            ):
+            if (edited := self._allowlist_file()) is not None:
                 self._unmerged_roles = edited
             if self._unmerged_roles is not None:
                 self._allowlist.merge_file(self._election.name, self._unmerged_roles)
             self._unmerged_roles = None
+            self._log_shared_allowlist_change()
             self._has_keys = True
+
+    def _log_shared_allowlist_change(self) -> None:
+        roles = self._allowlist.roles
+        if self._has_keys and roles != self._logged_roles:
+            change = describe_role_change(self._logged_roles, roles)
+            self.log.info("the allowlist in etcd changed", change=change)
+        self._logged_roles = roles
+
+    def _check_files(self) -> None:
+        """Follow the etcd credentials, and publish which files this directory ignores."""
+        self._etcd.refresh_credentials()
+        files = [credential.watch for credential in self._etcd.credentials]
+        # With etcd, a directory needs no allowlist file.
+        if self._allowlist_file is not None and os.path.exists(self._allowlist_file.file):
+            files.append(self._allowlist_file.watch)
+        self._election.own_warnings = [
+            file.problem[:PROBLEM_CHARS_MAX] for file in files if file.problem
+        ]
 
     def _measure_etcd_usage(self) -> None:
         try:
@@ -459,6 +480,9 @@ class ElectedDirectory:
             counters |= describe_readiness(reason, "process.")
         if self._loop is not None:
             counters |= make_link_counters(self._list_broken_links(self._loop))
+        warnings = self._election.standby_warnings | {own_name: self._election.own_warnings}
+        for name, lines in warnings.items():
+            counters |= make_file_counters(f"directory {name}: {line}" for line in lines)
         return counters | lags | self._usage
 
     def _collect_counters(self) -> dict[str, int]:

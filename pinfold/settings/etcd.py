@@ -9,6 +9,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.settings.schema import Settings
 from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import ConfigError
+from pinfold.watching import ChangeLog
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd import EtcdStore
@@ -52,7 +53,7 @@ def check_etcd_settings(settings: Settings) -> None:
         )
 
 
-def connect_etcd(settings: Settings) -> EtcdClient:
+def connect_etcd(settings: Settings, log: ChangeLog | None = None) -> EtcdClient:
     """Return an etcd client for the configured shard's key prefix. Raises ConfigError."""
     from pinfold.backends.metadata.etcd_client import EtcdClient
 
@@ -66,6 +67,7 @@ def connect_etcd(settings: Settings) -> EtcdClient:
         key_file=etcd_settings.key_file,
         user=etcd_settings.user,
         password_file=etcd_settings.password_file,
+        log=log,
     )
 
 

@@ -11,8 +11,11 @@ import os
 import re
 import shutil
 import tomllib
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final
+
+from pinfold.watching import SETTLE_NS
 
 FILE_BYTES_MAX: Final = 2**20
 
@@ -34,6 +37,27 @@ def read_text(file: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has an unknown encoding; save the file as UTF-8") from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def check_last_line(text: str, previous: str) -> None:
+    """Raise ValueError if a new version of a list seems to be cut off inside a line.
+
+    Such a line can be valid, with a shorter tenant or port. Some editors never write the last
+    line break, so its absence is judged by the `previous` version.
+    """
+    last = text.rpartition("\n")[2].rpartition(",")[2].strip()
+    known = [entry.strip() for entry in re.split("[\n,]", previous)]
+    if not previous or text.endswith("\n") or (last and last in known):
+        return
+    if previous.endswith("\n") or any(entry.startswith(last) for entry in known):
+        raise ValueError("the last line seems cut off; if it is complete, add a line break")
+
+
+def describe_list_change(before: Collection[str], after: Collection[str]) -> str:
+    """Name the entries that were added and removed, or return "" if there are none."""
+    changes = [f"removed {entry}" for entry in sorted({*before} - {*after})]
+    changes += [f"added {entry}" for entry in sorted({*after} - {*before})]
+    return ", ".join(changes)
 
 
 def read_toml(file: Path) -> dict[str, Any]:
@@ -80,6 +104,9 @@ def replace_text(file: Path, text: str) -> None:
                 copy_owner(file.parent, partial)
             stream.write(text)
             stream.flush()
+            # This version is complete, so date it back: readers need not wait until it is stable.
+            written_ns = partial.stat().st_mtime_ns - SETTLE_NS
+            os.utime(partial, ns=(written_ns, written_ns))
             os.fsync(stream.fileno())
         partial.replace(file)
     finally:

@@ -6,7 +6,7 @@
 
 The allowlist is kept outside the metadata store for two reasons: the first key must be added before
 any admin can connect, and restoring a backup must not reinstate revoked keys. The directory reloads
-the file whenever it changes.
+the file whenever it changes (`pinfold/watching.py`).
 """
 
 from __future__ import annotations
@@ -22,15 +22,24 @@ from attrs import define
 
 from pinfold.core.errors import WorldError
 from pinfold.loops.roles import ADMIN, ANY_NODE, NODE, parse_role
-from pinfold.settings.files import copy_owner, read_text, replace_text
+from pinfold.settings.files import (
+    check_last_line,
+    copy_owner,
+    describe_list_change,
+    read_text,
+    replace_text,
+)
 from pinfold.settings.schema import KeySettings
 from pinfold.transport.keys import DIRECTORY, KeyPair, decode_key
+from pinfold.watching import ChangeLog, WatchedFile
 
 KEY_FILE_VARIABLE: Final = "PINFOLD_KEYS_FILE"
 ALLOWLIST_NAME: Final = "allowed"
 KEYS_MAX: Final = 10_000
 """The maximum size of an allowlist, which nodes receive in a single message."""
 ALLOWLIST_BYTES_MAX: Final = 8 * 2**20
+NO_KEYS: Final = "# One KEY ROLE per line."
+"""The contents of an allowlist without keys. An empty file would look like a failed copy."""
 
 
 class KeyFileError(WorldError):
@@ -130,7 +139,10 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
     file = key_file_path(folder, name or role)
     pair = generate_key_pair()
     allowlist_file = folder / ALLOWLIST_NAME
-    read_allowlist(allowlist_file)  # fail before creating the key if the allowlist is invalid
+    # Fail before creating the key if the allowlist is invalid.
+    if not read_allowlist_to_edit(allowlist_file) and allowlist_file.exists():
+        with edit_allowlist(allowlist_file):
+            pass  # a file that the operator created empty gets `NO_KEYS`
     write_key(file, role, pair)
     if role != DIRECTORY:
         with edit_allowlist(allowlist_file) as roles:
@@ -163,14 +175,38 @@ def allowlist_path(settings: KeySettings) -> Path:
 
 def read_allowlist(file: Path) -> dict[str, str]:
     """Return the role of each listed key. A missing file is empty. Raises KeyFileError."""
-    roles: dict[str, str] = {}
     try:
-        lines = read_text(file, ALLOWLIST_BYTES_MAX).splitlines()
+        return _parse_allowlist(_read_allowlist_text(file))
+    except ValueError as error:
+        raise KeyFileError(f"{file}, {error}") from None
+
+
+def _read_allowlist_text(file: Path) -> str:
+    try:
+        return read_text(file, ALLOWLIST_BYTES_MAX)
     except FileNotFoundError:
-        return {}
+        return ""
     except (OSError, ValueError) as error:
         raise KeyFileError(f"cannot read the allowlist {file}: {error}") from None
-    for number, line in enumerate(lines, 1):
+
+
+def read_allowlist_to_edit(file: Path) -> dict[str, str]:
+    """Like `read_allowlist`, but refuse an empty file that a directory may be ignoring.
+
+    An edit would make it valid, and so revoke every other key.
+    """
+    has_directory = key_file_path(file.parent, DIRECTORY).exists()
+    if has_directory and file.exists() and not _read_allowlist_text(file).strip():
+        raise KeyFileError(
+            f"the allowlist {file} is empty, as after a failed copy: restore it, or write a line "
+            "with '#' into it to start a new list"
+        )
+    return read_allowlist(file)
+
+
+def _parse_allowlist(text: str) -> dict[str, str]:
+    roles: dict[str, str] = {}
+    for number, line in enumerate(text.splitlines(), 1):
         fields = line.partition("#")[0].split()
         if not fields:
             continue
@@ -187,10 +223,10 @@ def read_allowlist(file: Path) -> dict[str, str]:
                     "a directory's key is part of its endpoint and does not belong on the allowlist"
                 )
         except ValueError as error:
-            raise KeyFileError(f"{file}, line {number}: {error}; expected KEY ROLE") from None
+            raise ValueError(f"line {number}: {error}; expected KEY ROLE") from None
         roles[key] = role
     if len(roles) > KEYS_MAX:
-        raise KeyFileError(f"{file} has {len(roles)} keys; the limit is {KEYS_MAX}")
+        raise ValueError(f"the list has {len(roles)} keys; the limit is {KEYS_MAX}")
     return roles
 
 
@@ -205,7 +241,7 @@ def edit_allowlist(file: Path) -> Iterator[dict[str, str]]:
     folder = os.open(file.resolve().parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
-        roles = read_allowlist(file)
+        roles = read_allowlist_to_edit(file)
         yield roles
         write_allowlist(file, roles)
     finally:
@@ -231,6 +267,8 @@ def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
                     roles[fields[0]].join(entry.rsplit(fields[1], 1)) + separator + comment
                 )
     lines += [f"{key} {role}" for key, role in roles.items() if key not in previous]
+    if not any(map(str.strip, lines)):
+        lines = [NO_KEYS]
     write_atomically(file, "".join(f"{line}\n" for line in lines))
 
 
@@ -242,34 +280,46 @@ def write_atomically(file: Path, text: str) -> None:
         raise KeyFileError(f"cannot write {file}: {error.strerror}") from None
 
 
-class AllowlistFile:
-    """A loader that rereads the directory's allowlist file after each change."""
+def describe_role_change(before: Mapping[str, str], after: Mapping[str, str]) -> str:
+    return describe_list_change(
+        [f"{role} {key}" for key, role in before.items()],
+        [f"{role} {key}" for key, role in after.items()],
+    )
 
-    def __init__(self, file: Path) -> None:
+
+class AllowlistFile:
+    """A loader that follows the directory's allowlist file.
+
+    Raises KeyFileError if the first version is malformed.
+    """
+
+    def __init__(self, file: Path, log: ChangeLog | None = None) -> None:
         self.file = file
-        self._last_stamp: tuple[int, ...] | None = None
+        self.watch = WatchedFile(file, "allowlist", log)
+        self._text = ""
+        self._roles: dict[str, str] = {}
+        self._update: dict[str, str] | None = None
+        text = _read_allowlist_text(file)
+        if text.strip():
+            try:
+                self._apply(text)
+            except ValueError as error:
+                raise KeyFileError(f"{file}, {error}") from None
+        elif file.exists():
+            self.watch.report_problem("the file is empty")
 
     def __call__(self) -> dict[str, str] | None:
-        """Return the role of each key, or None if the file has not changed.
+        """Return the role of each key, or None if there is no new usable version."""
+        self.watch.poll(lambda: read_text(self.file, ALLOWLIST_BYTES_MAX), self._apply)
+        update = self._update
+        self._update = None
+        return update
 
-        Raises KeyFileError once if the file becomes unreadable. The last version then stays in
-        effect.
-        """
-        stamp = self._read_inode_ctime_and_size()
-        if stamp == self._last_stamp:
-            return None
-        is_first_read = self._last_stamp is None
-        self._last_stamp = stamp
-        if not stamp and not is_first_read:
-            raise KeyFileError(
-                f"the allowlist {self.file} is missing; the last version stays in effect"
-            )
-        return read_allowlist(self.file)
-
-    def _read_inode_ctime_and_size(self) -> tuple[int, ...]:
-        try:
-            stat = self.file.stat()
-        except OSError:
-            return ()
-        # Use ctime instead of mtime, so that a change of owner or permissions also causes a reload.
-        return stat.st_ino, stat.st_ctime_ns, stat.st_size
+    def _apply(self, text: str) -> str:
+        roles = _parse_allowlist(text)
+        check_last_line(text, self._text)
+        change = describe_role_change(self._roles, roles)
+        self._text = text
+        self._roles = roles
+        self._update = roles
+        return change

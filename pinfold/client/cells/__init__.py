@@ -7,7 +7,7 @@ A search waits at most `cell_wait_ms` (250 ms; 2 s on the command line) per 1,02
 searches skip a cell that missed this limit until a background probe succeeds, so raise it on
 overloaded hosts. `cache.cells` shows each cell's state.
 
-A client rereads its `@FILE` four times per second. If the file is invalid or lacks the home cell,
+A client checks its `@FILE` four times per second. If the file is invalid or lacks the home cell,
 it logs a warning and keeps its list. With `route_by` set to `model` or `layer`, a lookup by bare
 group ID searches all cells.
 """

@@ -12,7 +12,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import groupby
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
@@ -26,7 +25,6 @@ from pinfold.client.loop import Loop, clock_ms
 from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
-from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.callers import WAITING_CALLER
@@ -34,7 +32,7 @@ from pinfold.loops.client import CallFuture, ConnectionEnded, LoopWire
 from pinfold.loops.future import check_timeout
 from pinfold.loops.interrupts import can_be_interrupted
 from pinfold.settings import ClientSettings
-from pinfold.settings.cells import find_cell, parse_cell_endpoints
+from pinfold.settings.cells import CellFile, Cells, find_cell, open_cell_file, parse_cell_endpoints
 from pinfold.transport.base import SharedMappings
 from pinfold.transport.interface import NO_SHARED_MEMORY
 
@@ -68,7 +66,7 @@ class CellLoop(Loop):
         The delay lets calls in flight finish.
         """
         self._probes: dict[Cell, CallFuture] = {}
-        self._last_error = ""
+        self._file: CellFile | None = None
         self.set_cells(entries)
         if self.router.needs_cache_keys:
             calls.KEY_LISTENERS.append(self.router.remember_cache_key)
@@ -78,10 +76,15 @@ class CellLoop(Loop):
         self._thread.start()
 
     def set_cells(self, entries: Sequence[str]) -> None:
-        router = self.router
         with self._cells_lock:
             self._check_open(False)
-            listed = parse_cell_endpoints(entries)
+            file = open_cell_file(entries, LOG)
+            self._use_cells(parse_cell_endpoints(entries) if file is None else file.cells)
+            self._file = file
+
+    def _use_cells(self, listed: Cells) -> None:
+        router = self.router
+        with self._cells_lock:
             cells = dict[str, Cell]()
             for name in filter(None, (router.home, labels.split_node_name(self.config.near)[0])):
                 find_cell(listed, name)
@@ -108,10 +111,6 @@ class CellLoop(Loop):
                 if cell not in cells.values()
             }
             router.cells = cells
-            self._entries = [
-                f"@{Path(each[1:]).expanduser().absolute()}" if each.startswith("@") else each
-                for each in entries
-            ]
 
     def _open_cell(self, name: str, addresses: Sequence[str]) -> Cell:
         # Use a new client ID, so that a cell that is removed and added again sees a new client.
@@ -217,14 +216,8 @@ class CellLoop(Loop):
         for cell in [cell for cell, until in self._removed.items() if until <= clock_ms()]:
             cell.loop.stop(end_session=not self.config.session_name, timeout_ms=MAINTENANCE_MS)
             del self._removed[cell], self._probes[cell]
-        try:
-            if self._entries[0].startswith("@"):
-                self.set_cells(self._entries)
-            self._last_error = ""
-        except (ValueError, WorldError) as error:
-            if self._last_error != str(error) and not self._closed:
-                LOG.warning("pinfold: keeping the previous cell list: %s", error)
-            self._last_error = str(error)
+        if self._file is not None:
+            self._file.poll(self._use_cells)
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
         if os.getpid() != self._process:
