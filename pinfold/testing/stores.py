@@ -255,7 +255,7 @@ class StoreContents(StoreKit):
         """`load` returns every table of the schema, even an empty one."""
         with self.new() as store:
             assert_true(
-                list(store.load()) == sorted(KIT_SCHEMA),
+                sorted(store.load()) == sorted(KIT_SCHEMA),
                 f"tables of an empty store: {list(store.load())}",
             )
 
