@@ -1,10 +1,6 @@
 """An example metadata store on SQLite.
 
-`tests/backends/test_store_sqlite.py` runs the conformance suite on it. To use it in a directory:
-
-    DirectoryProcess(
-        settings, log, open_store=lambda: SqliteStore("metadata.db", RECORD_TYPES)
-    ).run()
+With this module installed, run `pinfold up --metadata sqlite_store:open_store`.
 """
 
 from __future__ import annotations
@@ -30,8 +26,14 @@ from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 
 
+def open_store(
+    folder: Path, schema: Mapping[str, Any], store_id: str, file: str = "metadata.db"
+) -> SqliteStore:
+    return SqliteStore(folder / file, schema, store_id)
+
+
 class SqliteStore(MetadataStore):
-    def __init__(self, path: str | Path, schema: Mapping[str, Any]) -> None:
+    def __init__(self, path: str | Path, schema: Mapping[str, Any], store_id: str = "") -> None:
         self.path = path
         self.schema = schema
         self._codec = RecordCodec(schema, versions=FORMAT)
@@ -41,16 +43,12 @@ class SqliteStore(MetadataStore):
         self.db.execute("PRAGMA journal_mode = WAL")
         # With NORMAL, a power failure can lose the last commits.
         self.db.execute("PRAGMA synchronous = FULL")
-        with self.transaction():
-            self.db.execute(
-                "CREATE TABLE IF NOT EXISTS records (key BLOB PRIMARY KEY, value BLOB) WITHOUT "
-                "ROWID"
-            )
-            self.db.execute("CREATE TABLE IF NOT EXISTS store (id TEXT, term INTEGER)")
-            self.db.execute(
-                "INSERT INTO store SELECT ?, 0 WHERE NOT EXISTS (SELECT * FROM store)",
-                (uuid.uuid4().hex,),
-            )
+        # Only a new store takes the write lock, because a backup opens it while a directory writes.
+        if not self.db.execute("SELECT * FROM sqlite_master").fetchall():
+            with self.transaction():
+                self.db.execute("CREATE TABLE records (key BLOB PRIMARY KEY, value) WITHOUT ROWID")
+                self.db.execute("CREATE TABLE store (id TEXT, term INTEGER)")
+                self.db.execute("INSERT INTO store VALUES (?, 0)", (store_id or uuid.uuid4().hex,))
         self._identity = StoreIdentity(
             self.db.execute("SELECT id FROM store").fetchone()[0], medium="SQLite"
         )
@@ -61,7 +59,7 @@ class SqliteStore(MetadataStore):
 
     @property
     def tables(self) -> tuple[str, ...]:
-        return tuple(sorted(self.schema))
+        return tuple(self.schema)
 
     @property
     def term(self) -> int:

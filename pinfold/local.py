@@ -46,6 +46,7 @@ from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
 from pinfold.loops.node import NodeLoop
 from pinfold.metrics.traces import make_tracer
+from pinfold.settings.plugins import choose_disk_opener
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
@@ -220,7 +221,7 @@ class _LocalWire(_InMemoryTransport):
             if hbm is None
             else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._get_checksum_algorithm)
         )
-        self._open_disk = open_disk
+        self._open_disk = choose_disk_opener(settings, open_disk)
         self._lock = Lock()  # guards the wakeup descriptor
         self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Use poll(2): a server may have thousands of descriptors, and `select.select` rejects any
@@ -469,5 +470,6 @@ def _open_revision_ceiling_store(path: Path) -> MetadataStore:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)
     except StoreBusy as error:
         raise StoreBusy(
-            f"{error}: to share a cache between processes, use `pinfold up` and `pinfold.connect`"
+            f"{error}: call `close()` on the LocalCache that has it open. To share a cache between "
+            "processes, use `pinfold up` and `pinfold.connect`"
         ) from None

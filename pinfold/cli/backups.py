@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import click
 
 from pinfold.backends.base import (
+    MetadataStore,
     StoreBusy,
     StoreCopied,
     StoreDamaged,
@@ -31,8 +32,10 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import Outcome
+from pinfold.core.effects import Write
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
+from pinfold.settings.plugins import STORE_FOLDER, lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_etcd_site, check_folder_site
 from pinfold.settings.sources import ConfigError
 
@@ -73,6 +76,13 @@ def open_lmdb_store(
     )
 
 
+def open_local_store(settings: Settings) -> MetadataStore:
+    """Open the existing built-in or custom store of `directory.data`, to read it."""
+    if settings.directory.has_custom_store:
+        return open_custom_store(settings)
+    return open_lmdb_store(settings, settings.directory.data)
+
+
 @click.command("backup")
 @click.argument("target", type=click.Path(path_type=Path))
 @DATA_OPTION
@@ -87,6 +97,8 @@ def run_backup_command(cli: CliContext, target: Path) -> None:
     _check_records_on_disk(settings, "there is nothing to back up")
     if settings.etcd.endpoints:
         _download_from_etcd(settings, etcd.connect_etcd(settings), target)
+    elif settings.directory.has_custom_store:
+        _back_up_custom_store(settings, target)
     else:
         with open_lmdb_store(settings, settings.directory.data) as store:
             store.backup(target)
@@ -156,10 +168,14 @@ def run_restore_command(
         else ""
     )
     remote = connect_etcd_unless_directory_runs(settings) if settings.etcd.endpoints else None
-    previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
+    is_custom = settings.directory.has_custom_store
+    previous = None
+    if remote or is_custom:
+        previous = _back_up_before_replacing(settings, remote, required=not (source or from_nodes))
     backup_source = None if from_nodes else source or previous or data
+    stage = _stage_beside_custom_store if is_custom else _stage_new_store
     with (
-        _stage_new_store(settings, backup_source) as staged,
+        stage(settings, backup_source) as staged,
         open_lmdb_store(settings, staged, copied=True, cluster=cluster) as store,
     ):
         directory_settings = settings.directory
@@ -185,6 +201,8 @@ def run_restore_command(
             raise store.failure or StoreError(f"cannot write to {staged}")
         if remote:
             _upload_to_etcd(remote, store)
+        elif is_custom:
+            _replace_custom_records(settings, store)
         else:
             store.close()
             previous = _install_store(staged, data)
@@ -249,7 +267,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
                     f"{data}` instead"
                 )
         with _stage_new_store(settings, data) as staged:
-            _back_up_etcd(settings, remote)
+            _back_up_before_replacing(settings, remote)
             with open_lmdb_store(settings, staged) as copy:
                 _upload_to_etcd(remote, copy)
             # Replace the local store with its backup. A directory refuses to start on a backup, so
@@ -286,9 +304,45 @@ def connect_etcd_unless_directory_runs(settings: Settings) -> EtcdClient:
 
 
 def _download_from_etcd(settings: Settings, remote: EtcdClient, target: Path) -> None:
-    """Save a snapshot of the store in etcd as an LMDB backup."""
+    with etcd.open_etcd_store(settings, remote, create=False, copied=True) as source:
+        _save_snapshot(settings, source, target)
+
+
+def _back_up_custom_store(settings: Settings, target: Path) -> None:
+    with open_custom_store(settings) as source:
+        if not source.term:
+            raise StoreMissing(
+                f"no directory has used this {settings.directory.store} store: check "
+                "directory.store_options"
+            )
+        _save_snapshot(settings, source, target)
+
+
+def _replace_custom_records(settings: Settings, source: MetadataStore) -> None:
+    """Replace all records in one commit, so that a failure leaves no mixture."""
+    store_id = source.identity.store_id
+    remedy = (
+        f"move its data away (by default {settings.directory.data / STORE_FOLDER}), and repeat "
+        "the restore"
+    )
+    with open_custom_store(settings, create=True, store_id=store_id) as target:
+        if target.identity.store_id != store_id:
+            raise StoreForeign(
+                f"the store has the ID {target.identity.store_id}, not {store_id}: {remedy}. A "
+                "new store must take the ID that its factory is given"
+            )
+        try:
+            deletions: list[Write] = [(table, key, None) for table, key, _ in target.scan()]
+        except (StoreDamaged, StoreVersion) as error:
+            raise type(error)(f"{error}: {remedy}") from None
+        target.fence(source.term)
+        if target.commit([*deletions, *source.scan()]) is not Outcome.DONE:
+            raise StoreError(f"cannot write the records, so repeat the restore: {target.failure}")
+
+
+def _save_snapshot(settings: Settings, source: MetadataStore, target: Path) -> None:
+    """Save a snapshot of any store as an LMDB backup."""
     with (
-        etcd.open_etcd_store(settings, remote, create=False, copied=True) as source,
         tempfile.TemporaryDirectory() as folder,
         open_lmdb_store(
             settings, Path(folder), copied=True, cluster=source.identity.store_id
@@ -309,18 +363,24 @@ def _upload_to_etcd(remote: EtcdClient, source: LmdbStore) -> None:
     replace_store(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
 
 
-def _back_up_etcd(settings: Settings, remote: EtcdClient, *, required: bool = False) -> Path | None:
-    """Back up the store in etcd before it is replaced, and return the backup's folder.
+def _back_up_before_replacing(
+    settings: Settings, remote: EtcdClient | None, *, required: bool = False
+) -> Path | None:
+    """Back up the store in etcd, or else the custom store, and return the backup's folder.
 
-    Return None if etcd has no readable store, unless `required` is set.
+    Return None if there is no readable store, unless `required` is set.
     """
+    prefix = "before-etcd" if remote else "before"
     previous = next(
         path
         for number in count(1)
-        if not (path := settings.directory.data / f"before-etcd-{number}").exists()
+        if not (path := settings.directory.data / f"{prefix}-{number}").exists()
     )
     with suppress(*() if required else (StoreMissing, StoreDamaged, StoreVersion)):
-        _download_from_etcd(settings, remote, previous)
+        if remote:
+            _download_from_etcd(settings, remote, previous)
+        else:
+            _back_up_custom_store(settings, previous)
         return previous
     return None
 
@@ -340,7 +400,7 @@ def _read_cluster_id_from_incompatible_store(settings: Settings) -> list[str]:
     Return an empty list if there is no such store. A store in another format cannot have been
     created just now for a new cluster, so its ID can be trusted.
     """
-    with suppress(StoreError), open_lmdb_store(settings, settings.directory.data) as store:
+    with suppress(StoreError), open_local_store(settings) as store:
         try:
             store.load()
         except StoreVersion:
@@ -407,6 +467,20 @@ def _stage_new_store(settings: Settings, source: Path | None) -> Iterator[Path]:
             folder_lock.release_and_remove()
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+
+
+@contextmanager
+def _stage_beside_custom_store(settings: Settings, source: Path | None) -> Iterator[Path]:
+    """Like `_stage_new_store`, for records that are then copied into a custom store."""
+    with (
+        lock_custom_store(settings),
+        tempfile.TemporaryDirectory(prefix=".restoring", dir=settings.directory.data) as folder,
+    ):
+        staged = Path(folder, "store")
+        if source is not None:
+            with open_lmdb_store(settings, source) as source_store:
+                source_store.backup(staged)
+        yield staged
 
 
 def _install_store(staged: Path, data: Path) -> Path | None:

@@ -24,7 +24,7 @@ from attrs import define, evolve
 from pinfold import __version__
 from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
-from pinfold.cli.backups import open_lmdb_store
+from pinfold.cli.backups import open_lmdb_store, open_local_store
 from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
 from pinfold.cli.host_roles import HostRoles, infer_host_roles, read_role
@@ -270,14 +270,15 @@ def _diagnose_shared_memory() -> Finding:
 
 def _diagnose_metadata_store(settings: Settings) -> Finding:
     from pinfold.backends.metadata.ceiling import CeilingStore
+    from pinfold.backends.metadata.lmdb import LmdbStore
 
     directory_settings = settings.directory
     try:
-        with open_lmdb_store(settings, directory_settings.data) as store:
+        with open_local_store(settings) as store:
             tables = (
-                store if directory_settings.store == "lmdb" else CeilingStore(store, on_error=str)
+                store if directory_settings.store != "memory" else CeilingStore(store, on_error=str)
             ).load()
-            if store.is_copy:
+            if isinstance(store, LmdbStore) and store.is_copy:
                 message = (
                     f"{directory_settings.data} is a copy and may be out of date: run `pinfold "
                     "restore` before starting the directory"
@@ -285,7 +286,7 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
                 return Finding("store", FAIL, message)
             records = (
                 f"{len(tables['groups'])} groups"
-                if directory_settings.store == "lmdb"
+                if directory_settings.store != "memory"
                 else "in-memory metadata"
             )
             return Finding(
@@ -296,7 +297,7 @@ def _diagnose_metadata_store(settings: Settings) -> Finding:
             )
     except StoreMissing as error:
         return Finding("store", WARN, f"{error}; starting a directory here creates one")
-    except StoreError as error:
+    except (StoreError, ConfigError) as error:
         return Finding("store", FAIL, str(error))
 
 

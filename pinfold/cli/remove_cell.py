@@ -17,7 +17,7 @@ from pinfold.backends.tiers.fence import FENCE_PREFIX
 from pinfold.backends.tiers.files import MARK_NAME, Files
 from pinfold.backends.tiers.filetier import parse_file_name
 from pinfold.cli.allowlists import select_whole_site, update_allowlists, update_etcd_allowlist
-from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_lmdb_store
+from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import CliContext, pass_cli, setting_option
 from pinfold.cli.moves import wait_for_purge
@@ -130,7 +130,7 @@ def _delete_stopped_cell(settings: Settings) -> bool:
     has_nodes = settings.site.cell in map_nodes_to_cells(settings.site.nodes).values()
     if not settings.etcd.endpoints:
         data = settings.directory.data
-        with suppress(StoreMissing, FileNotFoundError), open_lmdb_store(settings, data) as local:
+        with suppress(StoreMissing, FileNotFoundError), open_local_store(settings) as local:
             if (data / CELL_NAME).read_text("utf-8", "replace").strip() == settings.site.cell:
                 cluster = cluster or local.identity.store_id
         return _delete_objects(settings, cluster) or bool(cluster) or has_nodes
@@ -155,6 +155,11 @@ def _delete_objects(settings: Settings, cluster: str) -> bool:
     for store in settings.stores.values():
         if isinstance(store.path, Path) and store.path.parent.is_dir() and not store.path.exists():
             continue
+        if store.backend:
+            raise ConfigError(
+                f"{store.path} has the custom backend {store.backend}: delete its objects and "
+                "this folder, and repeat the command"
+            )
         shared = open_shared_store(store.path)
         owner = shared.check(30).partition(" ")[0]
         if owner and owner != cluster:

@@ -51,7 +51,7 @@ STORE_OPTION = setting_option(
     multiple=True,
     help="A shared store: a folder that all nodes can access, or s3://BUCKET/PREFIX.",
 )
-METADATA_OPTION = setting_option("directory.store", "--metadata", metavar="lmdb|memory")
+METADATA_OPTION = setting_option("directory.store", "--metadata", metavar="lmdb|memory|NAME")
 
 
 def _add_process_options(command: F) -> F:

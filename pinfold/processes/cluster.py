@@ -433,8 +433,11 @@ class LocalCluster:
         The file is replaced atomically, so that no reader sees a partial one.
         """
         values = self.config.explicit_values | load(self.options.values).explicit_values
+        # Unset settings are left out, because an older release may not know them.
         values |= {
-            path: value for path, value in self.config.values.items() if path.startswith("stores.")
+            path: value
+            for path, value in self.config.values.items()
+            if path.startswith("stores.") and value not in ("", ())
         }
         for name in self.options.stores:
             values.setdefault(f"stores.{name}.overflow", values.get("directory.spill", False))

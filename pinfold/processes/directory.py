@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from pinfold.backends.base import MetadataStore, StoreDenied, StoreError
@@ -42,6 +42,7 @@ from pinfold.processes.serving import (
 from pinfold.settings import Settings, make_transport_limits
 from pinfold.settings.files import replace_text
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
+from pinfold.settings.plugins import lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_folder_site
 from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
@@ -82,8 +83,10 @@ class DirectoryProcess:
 
         A store failure is logged as one line, without a traceback. Raises CannotBind.
         """
+        is_custom = self.settings.directory.has_custom_store
         try:
-            return self._serve()
+            with lock_custom_store(self.settings) if is_custom else nullcontext():
+                return self._serve()
         except (StoreError, TermEnded) as error:
             self.log.error("cannot serve", reason=str(error))
             return error.exit_code
@@ -155,7 +158,6 @@ class DirectoryProcess:
                 loop.store.close()
 
     def _open_default_store(self) -> MetadataStore:
-        from pinfold.backends.metadata.lmdb import LmdbStore
         from pinfold.backends.metadata.lmdb_folder import CELL_NAME
 
         directory_settings = self.settings.directory
@@ -169,7 +171,26 @@ class DirectoryProcess:
                 raise StoreDenied(f"cannot tell which cell owns the store: {error}") from error
         check_cell(str(directory_settings.data), owner, cell or owner, "directory.data")
         check_folder_site(self.settings)
-        store = LmdbStore(
+        store = self._open_backend()
+        check_folder_site(self.settings, claim=True)
+        if cell and not owner:
+            with suppress(OSError):  # a directory with a full disk still serves queries
+                replace_text(cell_file, f"{cell}\n")
+        return (
+            store
+            if directory_settings.store != "memory"
+            else CeilingStore(store, on_error=self._log_revision_ceiling_write_failure)
+        )
+
+    def _open_backend(self) -> MetadataStore:
+        directory_settings = self.settings.directory
+        if directory_settings.has_custom_store:
+            return open_custom_store(
+                self.settings, create=True, store_id=directory_settings.cluster
+            )
+        from pinfold.backends.metadata.lmdb import LmdbStore
+
+        return LmdbStore(
             directory_settings.data,
             RECORD_TYPES,
             owner=f"directory/{directory_settings.shard}",
@@ -179,15 +200,6 @@ class DirectoryProcess:
             check=self.settings.directory_config().checks,
             versions=FORMAT,
             journal=True,
-        )
-        check_folder_site(self.settings, claim=True)
-        if cell and not owner:
-            with suppress(OSError):  # a directory with a full disk still serves queries
-                replace_text(cell_file, f"{cell}\n")
-        return (
-            store
-            if directory_settings.store == "lmdb"
-            else CeilingStore(store, on_error=self._log_revision_ceiling_write_failure)
         )
 
     def _log_revision_ceiling_write_failure(self, reason: str) -> None:

@@ -47,9 +47,10 @@ def check_etcd_settings(settings: Settings) -> None:
             "etcd.prefix must be 1 to 128 letters, digits, '/', '-', '_' and '.', not "
             f"{etcd_settings.prefix[:140]!r}"
         )
-    if settings.directory.store == "memory":
+    if settings.directory.store != "lmdb":
         raise ConfigError(
-            "directory.store = memory cannot be combined with etcd: a standby needs the records"
+            f"directory.store = {settings.directory.store} cannot be combined with etcd: a standby "
+            "needs the records"
         )
 
 

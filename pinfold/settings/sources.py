@@ -39,6 +39,7 @@ from pinfold.settings.addresses import ADDRESS_SETTINGS, describe_address_format
 from pinfold.settings.addresses import PORT_MAX as PORT_MAX
 from pinfold.settings.files import read_toml
 from pinfold.settings.schema import (
+    BUILT_IN_STORES,
     CORE_CONFIGS,
     SCHEMA,
     SECTIONS,
@@ -50,6 +51,7 @@ from pinfold.settings.schema import (
     SettingSpec,
     StoreSettings,
     adjust_dependent_setting_defaults,
+    parse_options,
     parse_quotas,
 )
 from pinfold.settings.site import CELL_PATTERN, apply_site
@@ -80,6 +82,8 @@ They start with `PINFOLD_` if a service's name begins with `pinfold`.
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 """A valid node or store name. Names become parts of file names, flags and log lines."""
+BACKEND_PATTERN: Final = re.compile(r"[\w.-]+|\w[\w.]*:\w[\w.]*")
+"""The name of an entry point, or `module:factory`."""
 TEXT_MAX: Final = 4_096
 BOOLEANS: Final = {
     "true": True,
@@ -214,6 +218,8 @@ def _normalize_text(spec: SettingSpec, text: str) -> str:
         raise ParseError(
             text, "text", f"the limit is {limit} characters, without control characters"
         )
+    if spec.path == "directory.store" and text.lower() in BUILT_IN_STORES:
+        return text.lower()
     return normalize_address(text, spec.path) if spec.path in ADDRESS_SETTINGS else text
 
 
@@ -431,6 +437,7 @@ def load(
     apply_site(values, origins, file)
     adjust_dependent_setting_defaults(values, explicit=collected.values)
     _check_consistency(values, origins)
+    _check_backends(values, origins, collected.stores)
     return Config(_build_settings(values, list(collected.stores)), values, origins)
 
 
@@ -476,6 +483,32 @@ def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) ->
                 f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} "
                 "bytes)"
             )
+
+
+def _check_backends(
+    values: Mapping[str, Any], origins: Mapping[str, str], stores: Iterable[str]
+) -> None:
+    """Check the settings of custom backends, without importing them."""
+    pairs = {"directory.store": "directory.store_options", "node.ssd_backend": "node.ssd_options"}
+    for name in stores:
+        backend = f"stores.{name}.backend"
+        pairs[backend] = f"stores.{name}.options"
+        is_folder = isinstance(values[f"stores.{name}.path"], Path)
+        if values[backend] and not (is_folder and values[f"stores.{name}.compression"] == "none"):
+            raise ConfigError(f"{origins[backend]}: {backend} needs a folder, without compression")
+    for backend, options in pairs.items():
+        if values[backend] in (BUILT_IN_STORES if backend == "directory.store" else ("",)):
+            if values[options]:
+                raise ConfigError(f"{origins[options]}: {options} needs a custom {backend}")
+        elif not BACKEND_PATTERN.fullmatch(values[backend]):
+            raise ConfigError(
+                f"{origins[backend]}: {backend} must be a backend's name or module:factory, not "
+                f"{_quote_value(values[backend])}"
+            )
+        try:
+            parse_options(values[options])
+        except ValueError as error:
+            raise ConfigError(f"{origins[options]}: {options}: {error}") from None
 
 
 def _build_settings(values: Mapping[str, Any], stores: list[str]) -> Settings:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.core.directory.policy.policies import POLICIES, score_by_recency
 from pinfold.core.ids import Key, Layout
@@ -51,18 +50,16 @@ def test_client_example_gets_cache_hit_on_its_second_run(tmp_path: Path) -> None
     assert outputs == ["computes\n", ""]
 
 
-def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_policy_example_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(
         POLICIES, "largest", score_by_recency
     )  # so that teardown removes the example's policy
     text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
-    text = text.partition("\n## Custom backends")[2]
+    text = text.partition("\n## Custom policies")[2]
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
-    names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}
+    names: dict[str, Any] = {"MyTier": open_node_disk}
     # Trusted code from the docs.
-    exec("\n".join(programs).replace(".run()", "").replace("GiB", "MiB"), names)  # noqa: S102
-    assert names["directory"]()._open_store().load()["meta"] == {}
-    assert names["node"]()._open_disk(tmp_path / "disk").copies() == ()
+    exec("\n".join(programs).replace("GiB", "MiB"), names)  # noqa: S102
     with names["cache"] as cache:
         assert cache.put_cache(Key("t", "m", "1", Layout(), "p", 1), [b"bytes"]).created
