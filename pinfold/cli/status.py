@@ -32,12 +32,13 @@ from pinfold.cli.moves import EPOCH_OPTION
 from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
-from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer
+from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer, Tier
+from pinfold.core.reports import TierFill
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.client import CallFailed
 from pinfold.loops.hit_curve import compute_estimated_hit_rates
 from pinfold.loops.ignored_files import list_ignored_files
-from pinfold.loops.stats import TENANT_PREFIX
+from pinfold.loops.stats import SSD_FILE_SLOTS, TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.latency import (
     StageLatency,
@@ -149,11 +150,13 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
     with CliConnection(cli) as conn:
         report = _fetch_status_or_explain(cli, conn)
         if not node:
-            counters = collect_counters(conn, report)
+            counters = gauges = collect_counters(conn, report)
+            earlier = report if during else None
             if during:
                 time.sleep(during / 1_000)
                 report = _fetch_status_or_explain(cli, conn)
-                counters = compute_counter_increases(collect_counters(conn, report), counters)
+                gauges = collect_counters(conn, report)
+                counters = compute_counter_increases(gauges, counters)
             latencies = compute_stage_latencies(counters)
             unresponsive = [
                 line.node
@@ -173,11 +176,17 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             }
             summary["prefix_hit_rate"] = usable = compute_prefix_hit_rate(counters)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
-            rates = summary["estimated_hit_rates"] = compute_estimated_hit_rates(
-                dict(report.counters)
-            )
-            if estimates := ", ".join(f"{size}x {rate:.1%}" for size, rate in rates.items()):
-                lines.append(f"estimated hit rate of LRU by capacity: {estimates}")
+            estimates = _estimate_hit_rates_by_cell(report, earlier)
+            lines += [_format_estimate(cell, rates) for cell, rates in estimates.items() if rates]
+            summary["estimated_hit_rates"] = estimates.pop("")
+            summary["estimated_hit_rates_by_cell"] = estimates
+            summary["ssd_file_bytes"] = {
+                line.node: _count_used_slots(fill, gauges.get(f"{NODE}/{line.node}", {}))
+                * SLOT_BYTES
+                for line in report.nodes
+                for fill in line.tiers
+                if fill.tier is Tier.SSD
+            }
             summary["broken_links"] = list_broken_links(dict(report.counters))
             summary["ignored_files"] = list_ignored_files(dict(report.counters))
             summary["unhealthy"] = unhealthy = _find_unhealthy_components(
@@ -191,6 +200,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
                     lines
                     + _format_performance(compute_hit_rate(counters), unresponsive, latencies)
                     + [f"{name} {n}" for name, n in report.counters if raw and "/" not in name],
+                    gauges,
                 ),
             )
             if check and (unhealthy or summary["broken_links"]):
@@ -205,6 +215,42 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             calls.AskNode(address, requests.NodeStat(Peer(""), ""))
         )
     cli.print_result(node_status, lambda: _format_node_status(node_status))
+
+
+def _estimate_hit_rates_by_cell(
+    report: answers.StatusReport, earlier: answers.StatusReport | None
+) -> dict[str, dict[str, float]]:
+    """Return the estimates of the whole cluster under "", and of each cell if there are several."""
+    now = _get_counters_by_cell(report)
+    if earlier is not None:
+        before = _get_counters_by_cell(earlier)
+        # A size that became warm during the interval has no first sample.
+        now = {
+            cell: {name: value for name, value in increases.items() if name in before.get(cell, {})}
+            for cell, increases in compute_counter_increases(now, before).items()
+        }
+    total = {"": compute_estimated_hit_rates(*now.values())}
+    if len(now) == 1:
+        return total
+    return total | {cell: compute_estimated_hit_rates(counters) for cell, counters in now.items()}
+
+
+def _get_counters_by_cell(report: answers.StatusReport) -> dict[str, ProcessCounters]:
+    cells = report.cells if isinstance(report, FleetStatus) else {"": report}
+    return {name: dict(cell.counters) if cell else {} for name, cell in cells.items()}
+
+
+def _format_estimate(cell: str, rates: dict[str, float]) -> str:
+    sizes = ", ".join(f"{size}x {rate:.1%}" for size, rate in rates.items())
+    return f"estimated hit rate of LRU by capacity{cell and f' in cell {cell}'}: {sizes}"
+
+
+def _count_used_slots(fill: TierFill, node_counters: ProcessCounters) -> int:
+    """Return a tier's usage. Only the node knows all SSD files, and an older one does not tell."""
+    reported = fill.used + fill.overhead
+    if fill.tier is Tier.SSD:
+        return node_counters.get(f"process.{SSD_FILE_SLOTS}", reported)
+    return reported
 
 
 def _format_performance(
@@ -244,7 +290,11 @@ def _find_unhealthy_components(report: answers.StatusReport, unresponsive: list[
     return sorted(names)
 
 
-def _format_status(report: answers.StatusReport, performance_lines: list[str]) -> list[str]:
+def _format_status(
+    report: answers.StatusReport,
+    performance_lines: list[str],
+    gauges: dict[str, ProcessCounters] | None = None,
+) -> list[str]:
     lines = [
         (
             f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, "
@@ -289,8 +339,9 @@ def _format_status(report: answers.StatusReport, performance_lines: list[str]) -
             if line.store
             else format_node_status(line.alive, line.ready, line.draining, bool(line.symptoms))
         )
+        node_gauges = (gauges or {}).get(f"{NODE}/{line.node}", {})
         tiers = " ".join(
-            f"{fill.tier.name} {_format_usage(fill.used + fill.overhead, fill.capacity)}"
+            f"{fill.tier.name} {_format_usage(_count_used_slots(fill, node_gauges), fill.capacity)}"
             for fill in line.tiers
         )
         fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
@@ -368,10 +419,10 @@ def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
         )
     ]
     for fill in node_status.tiers:
+        used = _count_used_slots(fill, dict(node_status.counters))
         quarantined = format_rounded_size(fill.quarantined * SLOT_BYTES)
         lines.append(
-            f"{fill.tier.name:12} {_format_usage(fill.used, fill.capacity)}, {quarantined} "
-            "quarantined"
+            f"{fill.tier.name:12} {_format_usage(used, fill.capacity)}, {quarantined} quarantined"
         )
     lines += [f"guard {guard}" for guard in node_status.guards]
     return lines + [f"job {job}" for job in node_status.jobs]

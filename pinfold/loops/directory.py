@@ -40,6 +40,7 @@ from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits, limits_of
+from pinfold.core.reports import Heartbeat
 from pinfold.loops.broken_links import (
     ClientLinks,
     CutOffReport,
@@ -703,13 +704,14 @@ class DirectoryLoop:
         self.stats.observe_state_machine_step(event, ready, self._host.clock_us())
         for table, _, record in ready.persist:
             if table == NODES and record is not None:
-                log_event = (
-                    "node lease expired"
-                    if not record.alive
-                    else "node draining"
-                    if record.draining
-                    else "node registered"
-                )
+                if record.alive:
+                    log_event = "node draining" if record.draining else "node registered"
+                elif isinstance(event, Heartbeat) and event.last and event.node == record.name:
+                    log_event = "node stopped"
+                elif isinstance(event, events.Tick):
+                    log_event = "node lease expired"
+                else:  # for example, an operator has drained a stopped node
+                    log_event = "node is down"
                 self.log.info(
                     log_event, node=record.name, incarnation=record.incarnation, peer=record.address
                 )

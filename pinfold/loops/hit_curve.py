@@ -86,10 +86,12 @@ class HitCurve:
         return chunks | {MISSES + factor: cache.misses * self._one_in for factor, cache in warm}
 
 
-def compute_estimated_hit_rates(counters: Mapping[str, int]) -> dict[str, float]:
-    """Return the hit rate for each multiple of the capacity that a directory's counters have."""
-    return {
-        factor: max(0.0, 1 - counters[f"process.{MISSES}{factor}"] / chunks)
-        for factor in FACTORS
-        if (chunks := counters.get(f"process.{CHUNKS}{factor}"))
-    }
+def compute_estimated_hit_rates(*cells: Mapping[str, int]) -> dict[str, float]:
+    """Return the hit rate for each multiple of the capacity that all cells' counters have."""
+    rates = {}
+    for factor in FACTORS:
+        name = f"process.{CHUNKS}{factor}"
+        if all(name in cell for cell in cells) and (chunks := sum(cell[name] for cell in cells)):
+            misses = sum(cell[f"process.{MISSES}{factor}"] for cell in cells)
+            rates[factor] = max(0.0, 1 - misses / chunks)
+    return rates

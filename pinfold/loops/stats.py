@@ -54,7 +54,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.node.read_counts import list_reported_chunks
-from pinfold.core.node.state import NodeState, find_spec, get_tier_usage
+from pinfold.core.node.state import NodeConfig, NodeState, find_spec, get_tier_usage
 from pinfold.core.orders import Fetch, HeartbeatSeen, Order, Spill
 from pinfold.core.reports import CopyDone, CopyFailed, Heartbeat, Part
 from pinfold.core.requests import Blocks, HaveRead, NodeRefused, Read
@@ -71,6 +71,7 @@ TRACKED_MAX: Final = 1_000
 REPORTED_HOLDERS_MAX: Final = 20
 REPORTED_TENANTS_MAX: Final = 100
 """Maximum tenants with a quota that are reported. Those that use the most space come first."""
+SSD_FILE_SLOTS: Final = "ssd_file_slots"
 TENANT_PREFIX: Final = "process.tenant_"
 
 
@@ -115,6 +116,21 @@ def describe_readiness(reason: str, prefix: str = "") -> dict[str, int]:
     """Return the counter `ready`, and one whose name carries the `reason` for not being ready."""
     unready = {f"{prefix}unready.{quote(reason, ' :,;`()')}": 1} if reason else {}
     return {f"{prefix}ready": int(not reason)} | unready
+
+
+def count_ssd_file_slots(state: NodeState, config: NodeConfig) -> int:
+    """Return the slots of all files on a node's SSD, with their headers.
+
+    The tier's `used` omits the files that promoted groups keep, which can be deleted at any time,
+    and those that no longer fit a shrunk tier.
+    """
+    room = next((room for room in config.tiers if room.tier is Tier.SSD), None)
+    if room is None:
+        return 0
+    pool = state.slots[Tier.SSD]
+    files = len(state.lru[Tier.SSD]) + len(state.spares.get(Tier.SSD, ()))
+    surplus = sum(state.copies[copy].spec.slots for copy in state.surplus if copy in state.copies)
+    return pool.used + pool.spare + surplus + files * room.header_slots
 
 
 def can_see_counter(name: str, session_prefix: str) -> bool:

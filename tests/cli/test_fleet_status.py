@@ -1,6 +1,6 @@
 """`pinfold status` over several cells."""
 
-from pinfold.cli.status import _format_status
+from pinfold.cli.status import _estimate_hit_rates_by_cell, _format_status
 from pinfold.client.cells import merging
 from pinfold.core.answers import StatusReport
 
@@ -9,6 +9,25 @@ def make_report(counters):
     return StatusReport(
         (), 0, 0, 0, 0, "store", tuple((counters | {"etcd.bytes.quota": 100}).items())
     )
+
+
+def make_estimate(chunks, misses, *sizes):
+    return make_report(
+        {f"process.estimate_chunks.{size}": chunks for size in sizes}
+        | {f"process.estimate_misses.{size}": misses for size in sizes}
+    )
+
+
+def test_total_estimate_has_only_sizes_of_all_cells():
+    cells = {"old": make_estimate(300, 0, "0.5"), "new": make_estimate(100, 100, "0.5", "1")}
+    rates = _estimate_hit_rates_by_cell(merging.merge_status(cells), None)
+    assert rates == {"": {"0.5": 0.75}, "old": {"0.5": 1}, "new": {"0.5": 0, "1": 0}}
+
+
+def test_estimate_covers_only_the_interval():
+    before = make_estimate(100, 100, "1")
+    after = make_estimate(200, 125, "1", "2")
+    assert _estimate_hit_rates_by_cell(after, before) == {"": {"1": 0.75}}
 
 
 def test_healthy_cell_does_not_hide_failover_warnings():
