@@ -274,10 +274,28 @@ def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredClus
             lambda: "its key has been revoked" in secured_cluster.read_member_log("n1"),
             "the node logs the revocation",
         )
+        for _ in range(20):  # enough failures to open the circuit breaker
+            assert refusal_reason(lambda: cache.status(timeout_ms=100)) == "Forbidden"
     assert secured_cluster.is_group_intact(), "the tenant's other key still works"
 
 
 @pytest.mark.server_warns("refused a message")
+@pytest.mark.server_warns("keeping the previous allowlist")
+def test_status_warns_of_an_emptied_allowlist(
+    secured_cluster: SecuredCluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    cli = make_cli_runner(capfd, ("--config", str(secured_cluster.cluster.config_file)))
+    allowlist = secured_cluster.folder / "allowed"
+    text = allowlist.read_text()
+    allowlist.write_text("")
+    wait_until(lambda: f"{allowlist}: the file is empty" in cli("status").out, "status warns")
+    assert secured_cluster.is_group_intact()
+    with secured_cluster.connect("client:a") as cache:
+        assert "allowlist" not in str(cache.status().counters)
+    allowlist.write_text(text)
+    wait_until(lambda: not cli("status", "--json").data["ignored_files"], "the warning ends")
+
+
 def test_client_without_an_access_key_is_rejected(secured_cluster: SecuredCluster) -> None:
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
         probe.fetch_status(secured_cluster.cluster.endpoint, 300)

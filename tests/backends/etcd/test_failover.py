@@ -29,6 +29,7 @@ from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.loops.broken_links import list_broken_links
+from pinfold.loops.ignored_files import list_ignored_files
 from pinfold.metrics import METRICS
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -37,6 +38,7 @@ from pinfold.settings.keys import make_key, read_key
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing import ChaosCluster
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.processes import wait_until
 
 pytestmark = NEEDS_ETCD
 VALUES = {"node.dram": "64MiB", "node.ssd": "0", "etcd.lease": "2s"}
@@ -75,6 +77,25 @@ def test_directory_elected_while_isolated_resigns():
             cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
             workload.await_next_put()
             assert cluster.leader() == leader
+
+
+@pytest.mark.slow
+@pytest.mark.server_warns("keeping the previous allowlist")
+def test_leader_reports_the_emptied_allowlist_of_a_standby():
+    options = ClusterOptions(("n1",), values=VALUES, keys=True, directories=2, etcd_members=1)
+    with LocalCluster(options) as cluster:
+        make_key(cluster.keys_folder, "client:a")
+        wait_until(
+            lambda: "client:a" in run_cluster_command(cluster, "keys", "list"), "it is added"
+        )
+        allowlist = cluster.keys_folder / "allowed"
+        lines = allowlist.read_text().splitlines(keepends=True)
+        allowlist.write_text("")
+        wait_until(lambda: len(list_ignored_files(read_counters(cluster))) == 2, "both warn")
+        assert is_access_key_accepted(cluster, cluster.keys_folder / "admin.key")
+        allowlist.write_text("".join(line for line in lines if "client:a" not in line))
+        wait_until(lambda: not list_ignored_files(read_counters(cluster)), "the warnings end")
+        assert "client:a" not in run_cluster_command(cluster, "keys", "list")
 
 
 @pytest.mark.slow
