@@ -13,7 +13,7 @@ its retry rule and command-line exit code.
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from attrs import define, field
 
@@ -42,6 +42,65 @@ class ReasonInfo:
     exit_code: int
     meaning: str
 
+
+if TYPE_CHECKING:
+    # The keys of `REFUSALS`, so that type checkers catch a misspelled reason.
+    RefusalReason = Literal[
+        "Early",
+        "WindowFull",
+        "Overloaded",
+        "SessionEnded",
+        "SequenceConflict",
+        "TooLarge",
+        "WrongShard",
+        "BadRequest",
+        "Forbidden",
+        "AlreadyDone",
+        "UnknownHold",
+        "HoldLost",
+        "Leaving",
+        "Pinned",
+        "Referenced",
+        "LastReadable",
+        "TooManyHolds",
+        "TooManyRecords",
+        "UnknownGroup",
+        "NotSealed",
+        "Unreadable",
+        "StaleCopy",
+        "StaleEpoch",
+        "StaleReport",
+        "StaleMove",
+        "MoveInProgress",
+        "MoveTooSoon",
+        "AlreadyThere",
+        "AlreadyEvicting",
+        "Recompute",
+        "LayoutMismatch",
+        "ManifestMismatch",
+        "SplitRun",
+        "NoSpace",
+        "UnknownNode",
+        "NodeNotReady",
+        "Fenced",
+        "StoreRegressed",
+        "NotStored",
+        "Incomplete",
+        "NotVerified",
+        "Freeing",
+        "UnknownGuard",
+        "TierFailed",
+        "Corrupt",
+        "DeadlineReached",
+        "Unreachable",
+        "BreakerOpen",
+        "RateLimited",
+        "AttemptsUsed",
+        "Degraded",
+        "Cancelled",
+    ]
+else:
+    RefusalReason = str  # a newer peer may send other reasons
 
 _NEVER = Retry.NEVER
 _SAME_ID = Retry.SAME_ID
@@ -173,7 +232,7 @@ class Refusal:
     move.
     """
 
-    reason: str
+    reason: RefusalReason
     detail: str = ""
     row: str = ""
     check: str = ""

@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from attrs import evolve
 
@@ -32,6 +32,7 @@ from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
 from pinfold.client.exiting import flush_at_exit
+from pinfold.client.options import ClientOptions
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
@@ -91,7 +92,7 @@ class LocalCache(Connection):
         device: str = "cuda",
         settings: Mapping[str, str] | None = None,
         open_disk: Callable[[Path], FolderTier] = open_node_disk,
-        **config: Any,
+        **config: Unpack[ClientOptions],
     ) -> None:
         if bool(ssd) != (path is not None):
             raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")

@@ -123,7 +123,10 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         isinstance(op, Do)
         and isinstance(op.body, commands.Move | commands.Replicate)
         and isinstance(answer, answers.Refused)
-        and answer.refusal.reason == "RateLimited"
+        and (
+            answer.refusal.reason == "RateLimited"
+            or (answer.refusal.reason == "NoSpace" and op.wait_for_space)
+        )
     ):
         pause_call(ctx, record, answer.refusal.retry_after_ms, answer.refusal)
     elif isinstance(answer, Refusal | answers.Refused | requests.NodeRefused):

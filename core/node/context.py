@@ -7,11 +7,11 @@ records, starting and ending storage operations, and counting guards.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance, Ready, Reply, Send, Transfer
-from pinfold.core.errors import InvariantViolation, Refusal
+from pinfold.core.errors import InvariantViolation, Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Tier
 from pinfold.core.node.allocator import allocate_slots
@@ -114,7 +114,13 @@ class StepContext:
         retry_after_ms: int = 0,
     ) -> None:
         """Send a refusal to a request, whether it was rejected on arrival or failed later."""
-        refusal = Refusal(reason, detail, check=check, holder=holder, retry_after_ms=retry_after_ms)
+        refusal = Refusal(
+            cast(RefusalReason, reason),
+            detail,
+            check=check,
+            holder=holder,
+            retry_after_ms=retry_after_ms,
+        )
         self.reply(client, NodeRefused(self.config.name, token, copy, refusal))
 
     def reject_request(

@@ -18,7 +18,7 @@ from pinfold.client.loop import CallFailed
 from pinfold.core.answers import StatusReport
 from pinfold.core.client import Client, calls
 from pinfold.core.commands import Status
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
 from pinfold.loops.client import CallFuture
@@ -135,7 +135,7 @@ class CliConnection:
 
     def send_command(self, body: Any, timeout_ms: int = 0) -> Any:
         """Send one exactly-once command, and return the directory's response."""
-        return self.call(calls.Do(body), timeout_ms)
+        return self.call(calls.Do(body, wait_for_space=True), timeout_ms)
 
     def fetch_status(self, timeout_ms: int = 0) -> StatusReport:
         report: StatusReport = self.send_query(Status(self.config.client, ""), timeout_ms)
@@ -146,6 +146,6 @@ class CliConnection:
         return self.call(calls.Ask(query), timeout_ms)
 
 
-def make_refusal(reason: str, detail: str = "") -> CallFailed:
+def make_refusal(reason: RefusalReason, detail: str = "") -> CallFailed:
     """Return an error that the CLI detected itself, in the form of a directory's refusal."""
     return CallFailed(calls.Failed(Refusal(reason, detail), definite=True))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 from attrs import evolve
@@ -27,7 +27,7 @@ from pinfold.cli.common import (
     pass_cli,
     setting_option,
 )
-from pinfold.core.errors import Refusal, RefusalError
+from pinfold.core.errors import Refusal, RefusalError, RefusalReason
 from pinfold.loops.roles import parse_role
 from pinfold.settings import etcd
 from pinfold.settings.cells import format_cells
@@ -184,7 +184,8 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
 
     location = update_allowlists(cli, drop_matching_keys)
     if not revoked:
-        raise RefusalError(Refusal("UnknownKey", f"{who} is not on the allowlist {location}"))
+        reason = cast(RefusalReason, "UnknownKey")  # no call of a client has this reason
+        raise RefusalError(Refusal(reason, f"{who} is not on the allowlist {location}"))
     _print_roles(cli, revoked)
 
 

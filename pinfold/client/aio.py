@@ -24,13 +24,14 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
 
 from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
 from pinfold.client.batches import RequestBatch
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
+from pinfold.client.options import ClientOptions
 from pinfold.client.streams import bind_caller_cuda_streams
 from pinfold.client.writer import WRITE_WINDOW, Writer
 from pinfold.core import answers
@@ -47,7 +48,7 @@ def connect_async(
     *,
     key: str | Path = "",
     make_wire: Callable[[str], LoopWire] | None = None,
-    **config: Any,
+    **config: Unpack[ClientOptions],
 ) -> Connecting:
     """Create an `AsyncConnection`, with `async with` or `await`.
 
@@ -208,7 +209,7 @@ class AsyncConnection(ConnectionBase):
         """Serve read requests from this host's shared memory. The result is None for each miss."""
         if not self._loop.shared_memory or not any(request.reads_data for request in requests):
             return [None] * len(requests)
-        return await _run_in_thread(partial(self._local_reader.read_many, requests))
+        return await _run_in_thread(lambda: self._local_reader.read_many(requests))
 
     async def _run_requests(
         self, requests: Sequence[Request[T]], timeout_ms: int
@@ -419,7 +420,7 @@ class AsyncConnection(ConnectionBase):
     evict_cache = _make_async(Connection.evict_cache)
     pin_cache = _make_async(Connection.pin_cache)
     unpin_cache = _make_async(Connection.unpin_cache)
-    store_chain = bind_caller_cuda_streams(_make_async(Connection.store_chain))  # type: ignore[arg-type]
+    store_chain = bind_caller_cuda_streams(_make_async(Connection.store_chain))
     get_many = _make_async(Connection.get_many)
     get_into = bind_caller_cuda_streams(_make_async(Connection.get_into))
     get_into_many = bind_caller_cuda_streams(_make_async(Connection.get_into_many))

@@ -128,6 +128,10 @@ def make_command_request(body: commands.Body, kind: type[T]) -> Request[T]:
     return Request(Do(body), _make_result_type_check(kind))
 
 
+def make_transfer_request(body: commands.Move | commands.Replicate, kind: type[T]) -> Request[T]:
+    return Request(Do(body, wait_for_space=True), _make_result_type_check(kind))
+
+
 def make_query_request(query: commands.Query, kind: type[T]) -> Request[T]:
     return Request(Ask(query), _make_result_type_check(kind))
 

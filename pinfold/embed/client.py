@@ -10,12 +10,13 @@ import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import prod
-from typing import Any
+from typing import Any, Unpack
 
 from pinfold.client.aio import AsyncConnection, _run_in_thread
 from pinfold.client.calls import Group, to_group_id, verify_checksums
 from pinfold.client.connection import Connection, ConnectionBase, build_client_config
 from pinfold.client.loop import GRACE_MS, Loop, clock_ms
+from pinfold.client.options import ClientOptions
 from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
@@ -66,7 +67,11 @@ class _SteppedLoop(Loop):
 
 class _ClientBase(Endpoint, ConnectionBase):
     def __init__(
-        self, name: str = "", *, clock_ms: Callable[[], int] = clock_ms, **settings: Any
+        self,
+        name: str = "",
+        *,
+        clock_ms: Callable[[], int] = clock_ms,
+        **settings: Unpack[ClientOptions],
     ) -> None:
         if name == DIRECTORY:
             raise ValueError(f"a client cannot be named {name!r}")

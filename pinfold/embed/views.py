@@ -12,7 +12,7 @@ from pinfold.backends.tiers.pool import PoolTier
 from pinfold.backends.tiers.slab import Pieces, locate_blocks
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Failed
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Layout, Peer
@@ -32,7 +32,7 @@ RESERVATION_PENDING: Final = ("copy_known", "has_space")
 Blocks = list[tuple[Pieces, Layout]]
 
 
-def make_failure(reason: str, detail: str) -> CallFailed:
+def make_failure(reason: RefusalReason, detail: str) -> CallFailed:
     return CallFailed(Failed(Refusal(reason, detail), definite=True))
 
 

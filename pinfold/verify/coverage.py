@@ -16,7 +16,7 @@ from pinfold.core.directory.records import table
 from pinfold.core.directory.records.table import Precondition, Transition
 from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
-from pinfold.core.errors import REFUSALS, Refusal
+from pinfold.core.errors import REFUSALS, Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.node import Node
 
@@ -125,7 +125,9 @@ def record_coverage() -> Iterator[Coverage]:
     for machine, (owner, _) in MACHINES.items():
         owner.step = _instrument_step(coverage, machine, owner.step, active_machines)
 
-    def init_and_record_refusal(refusal: Refusal, reason: str, *args: Any, **kwargs: Any) -> None:
+    def init_and_record_refusal(
+        refusal: Refusal, reason: RefusalReason, *args: Any, **kwargs: Any
+    ) -> None:
         original_init(refusal, reason, *args, **kwargs)
         if active_machines and active_machines[-1]:
             coverage.given.add(f"{active_machines[-1]}: {reason}")

@@ -20,7 +20,7 @@ from pinfold.core.commands import Create, SetLimits, Spec
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import quotas
 from pinfold.core.directory.state import DirectoryState, PrepaidReplicas
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import COPIES_MAX, SLOT_BYTES, GroupId, NodeName
 from pinfold.core.limits import OTHERS, PRIORITIES, THROTTLED, WHOLE, TenantLimits, limits_of
@@ -94,7 +94,8 @@ def check_write_rate_limit(ctx: StepContext, body: Create) -> Refusal | None:
     A later start time is reserved for the refused put, so puts start in arrival order and need only
     one retry. If the put would time out before that time, nothing is reserved.
     """
-    reason = "RateLimited" if body.wait else "NoSpace"  # older clients know to retry `NoSpace`
+    # Older clients know to retry `NoSpace`.
+    reason: RefusalReason = "RateLimited" if body.wait else "NoSpace"
     return _reserve_turn(ctx, body.spec, _count_copies(body), body.write_ms, reason)
 
 
@@ -124,7 +125,7 @@ def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Re
         if count > 1:
             state.prepaid[spec.group] = PrepaidReplicas(count - 1, until)
         return None
-    reason = "RateLimited" if ctx.knows_runs and not for_put else "NoSpace"
+    reason: RefusalReason = "RateLimited" if ctx.knows_runs and not for_put else "NoSpace"
     if refusal := _reserve_turn(ctx, spec, 1, TRANSFER_WAIT_MS, reason):
         count_throttled_requests(state, spec.key.tenant)
     else:
@@ -133,7 +134,7 @@ def admit_transfer(ctx: StepContext, spec: Spec, *, for_put: bool = False) -> Re
 
 
 def _reserve_turn(
-    ctx: StepContext, spec: Spec, copies: int, wait_ms: int, reason: str
+    ctx: StepContext, spec: Spec, copies: int, wait_ms: int, reason: RefusalReason
 ) -> Refusal | None:
     state = ctx.state
     tenant = spec.key.tenant

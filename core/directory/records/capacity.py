@@ -346,7 +346,7 @@ def check_quota(ctx: StepContext, spec: Spec) -> Refusal | None:
     ctx.request_tick(ctx.now)
     return Refusal(
         "NoSpace",
-        f"{quota_text}, and held groups cannot be evicted",
+        f"{quota_text}, which is full until eviction frees some",
         check="quota",
         retry_after_ms=ctx.config.retry_after_ms,
     )

@@ -8,7 +8,7 @@ holds, orders to nodes, and the groups whose waiters must be checked.
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
 from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
@@ -39,7 +39,7 @@ from pinfold.core.directory.state import (
     build_group_record,
     is_post_restore_inventory_pending,
 )
-from pinfold.core.errors import InvariantViolation, Refusal
+from pinfold.core.errors import InvariantViolation, Refusal, RefusalReason
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
@@ -162,9 +162,9 @@ def _make_refusal(
     if reason == "Unreadable":
         detail = why_unreadable(group.state, group.reason)
     elif reason == "NoSpace":
-        detail = f"no capacity for {group.spec.slots} slots of 4 KiB: held groups cannot be evicted"
+        detail = f"no capacity for {group.spec.slots} slots of 4 KiB until eviction frees some"
     return Refusal(
-        reason,
+        cast(RefusalReason, reason),  # or a put's internal outcome `Exists` or `Joined`
         detail,
         transition_name,
         check,

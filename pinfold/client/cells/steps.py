@@ -13,7 +13,7 @@ from pinfold.client.cells.routing import Cell
 from pinfold.core.answers import Missing, Route
 from pinfold.core.client.calls import Done, Failed
 from pinfold.core.client.routes import UNREACHABLE_REASONS, UNREADABLE_REASONS
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.ids import GroupId, State
 from pinfold.loops.future import CallFailed
 
@@ -47,7 +47,7 @@ group.
 """
 
 
-def make_failure(reason: str, detail: str) -> CallFailed:
+def make_failure(reason: RefusalReason, detail: str) -> CallFailed:
     return CallFailed(Failed(Refusal(reason, detail), definite=True))
 
 

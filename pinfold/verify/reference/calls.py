@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 from pinfold.core import answers, commands
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.ids import GroupId, SessionId
 from pinfold.verify.reference.context import Call
 from pinfold.verify.reference.hold_responses import record_holds
@@ -75,7 +75,7 @@ def check_first_failed_precondition(call: Call, steps: tuple[str, ...]) -> None:
     if outcome == "StaleReport":  # a caller gets this under another name
         check_refusal(call, Refusal("StaleMove"))
     elif outcome not in ("Exists", "Joined"):  # these are successes of a put
-        check_refusal(call, Refusal(outcome))
+        check_refusal(call, Refusal(cast(RefusalReason, outcome)))
 
 
 def _record_evictions(call: Call, answer: object, view: View) -> None:

@@ -5,11 +5,11 @@ Each step is checked like one of the run, which the walk does not affect.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pinfold.core import events, orders, requests
 from pinfold.core.commands import Spec
-from pinfold.core.errors import Refusal
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, manifest_hash
 from pinfold.core.node import Node
@@ -426,7 +426,7 @@ class NodeWalk:
                 Tier.DRAM,
                 tuple([bytes([at]) for at in blocks]),
             ),
-            *[requests.NodeRefused(*head, Refusal(reason))] * 2,
+            *[requests.NodeRefused(*head, Refusal(cast(RefusalReason, reason)))] * 2,
             events.PeerUnreachable(job.source_address),
         )
 

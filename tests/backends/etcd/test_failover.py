@@ -83,7 +83,7 @@ def test_directory_elected_while_isolated_resigns():
 @pytest.mark.server_warns("keeping the previous allowlist")
 def test_leader_reports_the_emptied_allowlist_of_a_standby():
     options = ClusterOptions(("n1",), values=VALUES, keys=True, directories=2, etcd_members=1)
-    with LocalCluster(options) as cluster:
+    with ChaosCluster(options) as cluster:
         make_key(cluster.keys_folder, "client:a")
         wait_until(
             lambda: "client:a" in run_cluster_command(cluster, "keys", "list"), "it is added"
