@@ -63,13 +63,16 @@ def test_later_puts_fail_at_once_after_wait_for_space_times_out(world):
     assert world.is_in_state("B", State.LOCAL)
 
 
-def test_drain_behind_a_cancelled_put_gets_its_tick_at_once(world):
+def test_command_that_a_tick_resumes_gets_the_tick_that_it_asks_for():
+    world = DirectoryHarness(N1, "n2", capacity=2, high=1000, low=1000)
+    world.put("A", node=N1)
+    world.put("B", node=N1)
     world.tick()
-    world.step(make_command(world, 0, PUT))
-    world.step(make_command(world, 1, commands.Drain(N1)))
+    world.step(make_command(world, 0, evolve(PUT, node=N1)))
+    world.step(make_command(world, 1, commands.Drain("n2")))
     world.step(make_command(world, 0, commands.Cancel()))
     world.tick()
-    assert world.state.nodes[N1].draining
+    assert world.state.nodes["n2"].draining
     assert world.state.alarm_at == world.state.meta.clock_ms
 
 
