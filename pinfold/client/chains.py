@@ -7,6 +7,7 @@ missing chunk.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from pinfold.client import calls
@@ -20,30 +21,31 @@ from pinfold.core.ids import GroupId, Key, NodeName
 LOOKUP_MAX: Final = 4_096
 """Maximum groups per message: the default of `directory.locate_groups_max`."""
 Routes = list[Route | None]
+Lookup = commands.Locate | commands.PinPrefix
 
 
 def make_lookup_requests(
     chain: Sequence[Group], request: str, new_request: bool, *, needs_window: bool = False
 ) -> list[Request[Routes]]:
+    """Return a request for each part of a chain. Each must end before the next one starts."""
     ids = tuple(map(calls.to_group_id, chain))
+    parts = [ids[first : first + LOOKUP_MAX] for first in range(0, len(ids), LOOKUP_MAX)]
+    lookups = [_make_lookup(part, request, new_request, needs_window) for part in parts]
     return [
-        _make_lookup_request(ids[first : first + LOOKUP_MAX], request, new_request, needs_window)
-        for first in range(0, len(ids), LOOKUP_MAX)
+        Request(
+            Ask(lookup) if isinstance(lookup, commands.Locate) else Do(lookup),
+            partial(_arrange_routes, lookup.groups, lookups[number + 1 :]),
+        )
+        for number, lookup in enumerate(lookups)
     ]
 
 
-def _make_lookup_request(
+def _make_lookup(
     ids: tuple[GroupId, ...], request: str, new_request: bool, needs_window: bool
-) -> Request[Routes]:
-    def arrange_routes_in_chain_order(answer: Any) -> Routes:
-        return list(map({route.group: route for route in answer.routes}.get, ids))
-
+) -> Lookup:
     if request:
-        return Request(
-            Do(commands.PinPrefix(ids, request, prefix=False, chain=new_request)),
-            arrange_routes_in_chain_order,
-        )
-    query = commands.Locate(
+        return commands.PinPrefix(ids, request, prefix=False, chain=new_request)
+    return commands.Locate(
         calls.CLIENT_PLACEHOLDER,
         "",
         ids,
@@ -51,7 +53,15 @@ def _make_lookup_request(
         chain=new_request,
         needs_window=needs_window,
     )
-    return Request(Ask(query), arrange_routes_in_chain_order)
+
+
+def _arrange_routes(ids: tuple[GroupId, ...], later: list[Lookup], answer: Any) -> Routes:
+    """Return a part's routes in the order of the chain, and tell the later parts of a miss."""
+    routes = list(map({route.group: route for route in answer.routes}.get, ids))
+    if not all(routes):
+        for lookup in later:
+            lookup.after_miss = True
+    return routes
 
 
 def make_prefetch_requests(groups: Sequence[Group], near: str) -> list[Request[int]]:

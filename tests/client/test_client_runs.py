@@ -138,6 +138,17 @@ def test_load_takes_each_run_from_the_cell_that_has_it(cells):
         assert [got.route.cell for got in cache.get_many(keys)] == ["c1"] * 4 + ["c2"] * 4
 
 
+@pytest.mark.parametrize("request_id", ["", "r"])
+def test_later_parts_of_a_long_chain_are_no_hits_after_a_miss(monkeypatch, request_id):
+    monkeypatch.setattr("pinfold.client.chains.LOOKUP_MAX", 2)
+    with pinfold.LocalCache(dram="32MiB", attempt_ms=10_000) as cache:
+        store(cache, keys := make_chain(8), run=1)
+        cache.evict_cache(keys[3])
+        assert cache.find_prefix(keys, request=request_id) == 3
+        counters = dict(cache.status().counters)
+    assert (counters["prefix_hits"], counters["prefix_chunks"]) == (3, 8)
+
+
 def test_unknown_degradation_names_the_modes():
     with pytest.raises(ValueError, match="one of error, recompute"):
         pinfold.connect("tcp://127.0.0.1:1", degradation="recomptue")

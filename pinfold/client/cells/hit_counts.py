@@ -51,6 +51,7 @@ def compute_corrections(
     those whose owner did not respond.
     """
     is_chain = lookup.chain and getattr(lookup, "touch", True)
+    has_usable = is_chain and not lookup.after_miss
     usable = set(takewhile(found.__contains__, lookup.groups))
     orphans = set(lookup.groups).difference(*counted_by.values())
     corrections: dict[Cell, Correction] = {}
@@ -59,7 +60,7 @@ def compute_corrections(
         hits = len(own & usable) - len(list(takewhile(at_owner.__contains__, groups)))
         misses = len(own.difference(usable if lookup.prefix else found))
         misses -= len(set(groups).difference(at_owner))
-        if any(correction := Correction(len(orphans) * is_chain, hits * is_chain, misses)):
+        if any(correction := Correction(len(orphans) * is_chain, hits * has_usable, misses)):
             corrections[cell] = correction
         orphans.clear()
     return corrections

@@ -267,7 +267,7 @@ def _is_short_hit_in_file(step: Step, route: answers.Route, found: list[answers.
 def _iter_routes_to_prefetch(lookup: Any, routes: list[answers.Route]) -> Iterator[answers.Route]:
     if getattr(lookup, "prefetch", False):
         yield from routes
-    elif lookup.chain and getattr(lookup, "touch", True):
+    elif lookup.chain and not lookup.after_miss and getattr(lookup, "touch", True):
         for route, group in zip(routes, lookup.groups, strict=False):
             if route.group != group:
                 return

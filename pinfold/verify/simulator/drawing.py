@@ -129,6 +129,8 @@ class Draw:
             # This draws no random number, so that saved seeds keep their actions.
             given.setdefault("needs_window", self.number % 3 == 0)
             given.setdefault("by_run", self.number % 2 == 0)
+        if kind in (commands.Locate, commands.PinPrefix):
+            given.setdefault("after_miss", self.number % 7 == 5)
         if kind is commands.Await:
             given.setdefault("relay_blocks", self.number % 3)
         if kind is requests.Read:
