@@ -2,7 +2,7 @@
 
 To run some measurements alone:
 
-    python -m benchmarks.slow_store loads small_loads spills hang hits
+    python -m benchmarks.slow_store loads small_loads burst spills hang hits
 """
 
 from __future__ import annotations
@@ -38,6 +38,9 @@ STORE = "cold"
 REQUEST_MS = 30
 STORE_CHUNKS_PER_S = 12
 HANG_S = 36
+BURST_CHUNK_BYTES = 128 * KIB
+BURST_BYTES_PER_S = 9_400_000
+"""Three 16,384-token prompts of an 8B model and a store of 1.2 GB/s, both divided by 128."""
 Chain = list[pinfold.Key]
 Row = tuple[str, str, str]
 NAMES = count()
@@ -217,6 +220,35 @@ def measure_small_loads(start: Start) -> Iterator[Row]:
     yield "Chunks loaded at 30 ms per request: 1,024 of 256 KiB", f"{share:.1%}", "100%"
 
 
+def load_like_a_worker(endpoint: str, chain: Chain) -> bool:
+    """Return whether a prompt loads in batches that each have a vLLM worker's timeout."""
+    engine = connect(endpoint)
+    engine.find_prefix(chain)
+    batches = [chain[first : first + 16] for first in range(0, len(chain), 16)]
+    return all(len(engine.load_prefix(keys, timeout_ms=2_000)) == len(keys) for keys in batches)
+
+
+def measure_burst(start: Start) -> Iterator[Row]:
+    loaded = {}
+    for length in (1, RECOMMENDED_RUN):
+        chains = [make_chain(128) for _ in range(3)]
+        with start() as bench:
+            for chain in chains:
+                chunks = [make_chunk(BURST_CHUNK_BYTES)] * len(chain)
+                bench.engine.store_chain(chain, chunks, run=length)
+            bench.store_in_bucket(chains, BURST_CHUNK_BYTES)
+            bench.cluster.limit_bandwidth("nodes", "s3", bytes_per_s=BURST_BYTES_PER_S)
+            loaded[length] = sum(
+                bench.pool.map(partial(load_like_a_worker, bench.endpoint), chains)
+            )
+    assert loaded[RECOMMENDED_RUN] >= loaded[1] > 0, loaded
+    yield (
+        "Concurrent prompts that load from a slow store, without / with runs",
+        f"{loaded[1]} / {loaded[RECOMMENDED_RUN]}",
+        "3 / 3",
+    )
+
+
 def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
     rate = 4 * STORE_CHUNKS_PER_S
     filler = [make_chain(16) for _ in range(3 * NODE_CHUNKS // 16)]
@@ -300,6 +332,7 @@ def measure_hits(start: Start) -> Iterator[Row]:
 MEASUREMENTS: dict[str, Callable[[Start], Iterator[Row]]] = {
     "loads": measure_loads,
     "small_loads": measure_small_loads,
+    "burst": measure_burst,
     "spills": measure_spills,
     "hang": measure_hang,
     "hits": measure_hits,
