@@ -214,7 +214,7 @@ class SimCeiling(CeilingStore):
         # term still raises the ceiling often.
         self._start_revision = self._meta.revision
         outcome = super().commit(writes)
-        if outcome is Outcome.DONE:
+        if outcome is not Outcome.NOT_DONE:
             self._on_commit()
         return outcome
 
