@@ -130,7 +130,8 @@ def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1)
         )
         if (
             not rank
-            or (rank[0] != TAIL and not needed)
+            # During a recount, a chain's tail may not be in the tenant's index yet.
+            or (rank[0] != TAIL and (not needed or state.recounting is not None))
             or not _evict_victim(ctx, state.groups[rank[-1]], location)
         ):
             fits = fits and not (slots and needed)
