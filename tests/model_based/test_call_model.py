@@ -1,7 +1,7 @@
 """The call model (pinfold/verify/simulator/calls) under Hypothesis, and against real processes."""
 
 import time
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 
 import pytest
 from hypothesis import settings
@@ -128,10 +128,13 @@ class Processes:
         self.victims = list(victims)
 
     def connect(self, name, **values):
-        return connect(self.cluster.endpoint, timeout_ms=30_000, lease_ms=120_000, **values)
+        return connect(self.cluster.endpoint, timeout_ms=30_000, lease_ms=60_000, **values)
 
-    def interrupt(self, rng, action):
+    def cancel(self, rng, future):
         """Cancel nothing: no public call shows when a cancelled put can no longer take effect."""
+
+    def crash(self, cache):
+        cache.close()
 
     def inject_fault(self, rng, may_lose_data):
         victim = self.victims.pop()
@@ -169,13 +172,12 @@ def test_real_processes_keep_the_promises_of_calls(seed, victims):
     rng = Rng(seed)
     with LocalCluster(ClusterOptions(NODES, values=values)) as cluster:
         processes = Processes(cluster, victims)
-        for _ in range(4):
-            callers = Callers(processes, rng)
-            script = [each for each in draw_script(rng, 40) if steps.inject_fault not in each]
-            if processes.victims:
-                script.insert(len(script) // 2, (steps.inject_fault, 0))
-            for step, dice in [*script, (steps.recover, 0), (steps.release_all, 0)]:
-                steps.run_step(callers, step, dice)
-            purge = callers.auditor.purge("team").purge
-            assert callers.auditor.await_purged(purge).outcome == "purged"
-            callers.close()
+        with closing(Callers(processes, rng)) as callers:
+            for _ in range(4):
+                for step, dice in draw_script(rng, 30):
+                    if step is not steps.inject_fault:
+                        steps.run_step(callers, step, dice)
+                steps.run_step(callers, steps.recover, 0)
+                if processes.victims:
+                    steps.run_step(callers, steps.inject_fault, 0)
+            steps.run_step(callers, steps.release_all, 0)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Final, Protocol, TypeVar
 
+from attrs import define
+
 from pinfold.client.connection import Connection
 from pinfold.core.answers import Described, HoldLine
-from pinfold.core.ids import GroupId, Key, group_id
+from pinfold.core.ids import WRITING, GroupId, Key, group_id
 from pinfold.loops.future import CallFailed
 from pinfold.verify.reference.view import list_readable, require
 from pinfold.verify.simulator.calls.model import CallModel, Fault, Hold, Value, get_reason
@@ -51,8 +54,14 @@ class Deployment(Protocol):
     def together(self) -> AbstractContextManager[None]:
         """Return a context whose `submit_*` calls run concurrently."""
 
-    def interrupt(self, rng: Rng, action: Callable[[], object]) -> None:
-        """Run an action at some point of the next calls, or of their background work."""
+    def cancel(self, rng: Rng, future: Future[Any]) -> None:
+        """Cancel a submitted call at some point before it has ended, or not at all."""
+
+    def crash(self, cache: Connection) -> None:
+        """End a connection, if possible without telling the cluster."""
+
+    def settle(self) -> None:
+        """On virtual time, finish the background work that waits for no timer."""
 
     def inject_fault(self, rng: Rng, may_lose_data: bool) -> Fault: ...
 
@@ -61,6 +70,16 @@ class Deployment(Protocol):
 
     def wait_until_passes(self, check: Callable[[], None]) -> None:
         """Repeat a check while background work may still make it pass."""
+
+
+@define
+class Submitted:
+    """A call that does not block."""
+
+    client: str
+    future: Future[Any]
+    timeout_ms: int
+    took_ms: int | None = None
 
 
 class Callers:
@@ -136,6 +155,37 @@ class Callers:
         if self.cluster.is_virtual and not self.model.faults:
             require(not took_ms, "CALL-5", f"a call waits {took_ms} ms for a timer")
 
+    def check_no_write_is_left(self) -> None:
+        """CALL-5: an abandoned write is aborted at once, so that no put waits for its expiry."""
+        if self.cluster.is_virtual:
+            self.cluster.settle()
+            states = [group.state for group in self.auditor.list_groups(limit=GROUPS_MAX).groups]
+            require(WRITING not in states, "CALL-5", "an abandoned write is left to expire")
+
+    def submit(self, client: str, method: str, *arguments: Any, **options: Any) -> Submitted:
+        future = self.call(client, method, *arguments, **options)
+        call = Submitted(client, future, options["timeout_ms"])
+        started = self.cluster.now
+
+        def note_duration(_: object) -> None:
+            call.took_ms = self.cluster.now - started
+
+        if method != "submit_get_into":  # a thread completes that one, outside virtual time
+            future.add_done_callback(note_duration)
+        return call
+
+    def wait_for_result(self, call: Submitted) -> Any:
+        """Return a call's result, its `CallFailed`, or None if it was cancelled."""
+        try:
+            result = call.future.result()
+        except CallFailed as failure:
+            result = failure
+        except CancelledError:
+            result = None
+        if call.took_ms is not None:
+            self.check_duration(call.client, result, call.took_ms, call.timeout_ms)
+        return result
+
     def touch(self, keys: Iterable[Key]) -> None:
         self.touched.update(dict.fromkeys(keys))
 
@@ -153,7 +203,7 @@ class Callers:
     def audit(self) -> None:
         """Compare the model with what a third client sees. No fault may be active."""
         self.cluster.wait_until_passes(self._audit_keys)
-        self.cluster.wait_until_passes(self._audit_holds)
+        self.cluster.wait_until_passes(self.audit_holds)
         self.touched.clear()
 
     def _audit_keys(self) -> None:
@@ -178,7 +228,7 @@ class Callers:
         if entry.options:
             check_options_are_stored(key, entry.options, described)
 
-    def _audit_holds(self) -> None:
+    def audit_holds(self) -> None:
         """CALL-3: the cluster has exactly the holds that callers got and have not released."""
         found: list[tuple[HoldLine, tuple[GroupId, ...]]] = []
         for group in self.auditor.list_groups(limit=GROUPS_MAX).groups:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import permutations
@@ -60,6 +61,12 @@ class _VirtualLoop(Loop):
         self._cluster.run_calls(futures)
         return futures
 
+    def reply(self, target: Any, message: Any) -> None:
+        future = self._futures.get(target)
+        if future is not None and future in self._cluster.late_cancels:
+            future.cancel()
+        super().reply(target, message)
+
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
         self.stop(end_session=end_session, timeout_ms=timeout_ms)
         self._cluster.settle()
@@ -68,6 +75,7 @@ class _VirtualLoop(Loop):
 class VirtualCluster(EmbeddedCluster):
     """A `Deployment` in which messages and storage take no time, unless a fault delays them."""
 
+    STEPS_MAX = 20_000
     is_virtual = True
 
     def __init__(self, rng: Rng) -> None:
@@ -77,6 +85,8 @@ class VirtualCluster(EmbeddedCluster):
         self._collected: list[CallFuture] | None = None
         """The calls that must not run yet. None while a new call blocks."""
         self._interrupts: list[tuple[int, Callable[[], object]]] = []
+        self.late_cancels: list[Future[Any]] = []
+        """The calls whose callers cancel them just as their results arrive."""
         self._deliveries = 0
         self._damaged_link = ("", "")
         directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="lru")
@@ -120,10 +130,12 @@ class VirtualCluster(EmbeddedCluster):
             self._collected += futures
             return
         limit_ms = self.now + CALL_MS_MAX
+        self._steps_at_settle = self.steps
         for future in futures:
             while not future.done():
                 if not self._run_due_events():
                     self.now = self.next_ms() or limit_ms
+                    self._steps_at_settle = self.steps
                     require(self.now < limit_ms, "CALL-4", "a call never ends")
 
     def _run_due_events(self) -> bool:
@@ -140,9 +152,7 @@ class VirtualCluster(EmbeddedCluster):
         self.count_step()
         self._collected = []  # the loop's own calls, such as releases, do not block it
         if process.loop.run_once() is not None:
-            process.loop.shut_down()
-            self.wire.remove(process.address)
-            del self._clients[process.address]
+            self._remove_client(process.address)
         self._collected = None
 
     def _deliver_message(self) -> bool:
@@ -168,7 +178,22 @@ class VirtualCluster(EmbeddedCluster):
         yield from super()._iter_scheduled_times()
         yield from filter(None, [process.next_run_ms for process in self._clients.values()])
 
-    def interrupt(self, rng: Rng, action: Callable[[], object]) -> None:
+    def cancel(self, rng: Rng, future: Future[Any]) -> None:
+        if rng.one_in(3):
+            self.late_cancels.append(future)
+        else:
+            self._interrupt(rng, future.cancel)
+
+    def crash(self, cache: Connection) -> None:
+        self._remove_client(cache.config.client)
+        cache.close()  # which stops its copy threads, and can send nothing
+
+    def _remove_client(self, address: str) -> None:
+        self._clients.pop(address).loop.shut_down()
+        self.wire.remove(address)
+
+    def _interrupt(self, rng: Rng, action: Callable[[], object]) -> None:
+        """Run an action at some point of the next calls, or of their background work."""
         if messages := rng.pick((0, rng.random_below(10), rng.random_below(40))):
             self._interrupts.append((self._deliveries + messages, action))
         else:
@@ -196,7 +221,7 @@ class VirtualCluster(EmbeddedCluster):
         if may_lose_data:
             faults.append((Fault.NODE_LOSS, partial(self.restart_node, name)))
         fault, begin = rng.pick(faults)
-        self.interrupt(rng, begin)
+        self._interrupt(rng, begin)
         return fault
 
     def _restart_directory(self) -> None:

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Final
 from unittest.mock import patch
 
+from pinfold.client import batches
 from pinfold.loops import windows
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
@@ -35,7 +36,12 @@ def draw_script(rng: Rng, length: int) -> Script:
 def start_callers(seed: int, **options: bool) -> Iterator[Callers]:
     """Yield callers on a new cluster. Afterwards, end the faults and audit everything."""
     rng = Rng(seed)
-    with patch.object(windows, "WINDOW_CALLS", rng.mostly(windows.WINDOW_CALLS, 4)):
+    window_calls = rng.mostly(windows.WINDOW_CALLS, 2, 4)
+    load_chunks = rng.mostly(batches.LOAD_CHUNKS_MAX, 3)
+    with (
+        patch.object(windows, "WINDOW_CALLS", window_calls),
+        patch.object(batches, "LOAD_CHUNKS_MAX", load_chunks),
+    ):
         cluster = VirtualCluster(rng)
         callers = Callers(cluster, rng, **options)
         yield callers

@@ -91,6 +91,8 @@ class CallModel:
         self.holds: list[Hold] = []
         self.lookups: set[tuple[str, str]] = set()
         """The client and request of each `find_prefix` that may have pinned keys behind a gap."""
+        self.failed_releases: set[tuple[str, str]] = set()
+        """The client and request of each `release_request` that must be repeated."""
         self.faults: list[Fault] = []
         self.excused: set[Key] = set()
         """The keys that an eviction or a fault may have removed or kept out, at any time."""

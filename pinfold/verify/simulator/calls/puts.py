@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from concurrent.futures import CancelledError, Future
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final
@@ -190,40 +189,27 @@ def _draw_varied_puts(callers: Callers, rng: Rng, client: str, chain: list[Key])
 
 
 def submit_puts(callers: Callers, rng: Rng, client: str) -> None:
-    """Start a prompt's puts together, perhaps against another client's, and perhaps cancel one."""
+    """Start a prompt's puts together, perhaps against another client's, and perhaps cancel some."""
     chain = draw_prompt(rng)
     puts = _draw_varied_puts(callers, rng, client, chain)
     if rng.one_in(4):
         puts += _draw_varied_puts(callers, rng, rng.pick(CLIENTS), chain)
-    cluster = callers.cluster
-    started = cluster.now
-    ended: dict[Future[Any], int] = {}
-    futures = []
-    with cluster.together():
+    had_faults = bool(callers.model.faults)
+    calls = []
+    with callers.cluster.together():
         for put in puts:
             blocks = _lend_blocks(put)
-            future = callers.call(put.client, "submit_put", put.key, blocks, **put.options)
-            future.add_done_callback(partial(_reuse_blocks, blocks))
-            future.add_done_callback(lambda done: ended.setdefault(done, cluster.now))
-            futures.append(future)
-        if rng.one_in(4):
+            call = callers.submit(put.client, "submit_put", put.key, blocks, **put.options)
+            call.future.add_done_callback(partial(_reuse_blocks, blocks))
+            calls.append(call)
+        for _ in range(rng.pick((0, 0, 0, 1, 4))):
             callers.model.faults.append(Fault.DELAY)  # the other puts of its run start again
-            cluster.interrupt(rng, rng.pick(futures).cancel)
-    for put, future in zip(puts, futures, strict=True):
-        put.result = wait_for_result(future)
-        took_ms = ended.get(future, started) - started
-        callers.check_duration(put.client, put.result, took_ms, put.options["timeout_ms"])
+            callers.cluster.cancel(rng, rng.pick(calls).future)
+    for put, call in zip(puts, calls, strict=True):
+        put.result = callers.wait_for_result(call)
     _check_puts(callers, puts)
-
-
-def wait_for_result(future: Future[Any]) -> Any:
-    """Return a call's result, its `CallFailed`, or None if it was cancelled."""
-    try:
-        return future.result()
-    except CallFailed as failure:
-        return failure
-    except CancelledError:
-        return None
+    if not had_faults:
+        callers.check_no_write_is_left()
 
 
 def write_in_layers(callers: Callers, rng: Rng, client: str) -> None:
@@ -252,6 +238,8 @@ def write_in_layers(callers: Callers, rng: Rng, client: str) -> None:
             callers.check_standstill(put.result, callers.cluster.now - started)
     callers.model.look_up(key)  # so that the audit shows that an unsealed write has left nothing
     _check_puts(callers, [put for put in puts if put is not unsealed])
+    if not callers.model.faults:
+        callers.check_no_write_is_left()
 
 
 def _seal(writer: Writer) -> Any:

@@ -22,7 +22,7 @@ from pinfold.verify.simulator.calls.prompts import (
     format_key,
     list_sizes,
 )
-from pinfold.verify.simulator.calls.puts import REQUESTS, store_prompt, wait_for_result
+from pinfold.verify.simulator.calls.puts import REQUESTS, store_prompt
 from pinfold.verify.simulator.config import Rng
 
 LOOKUP_REQUESTS: Final = ("lookup1", "lookup2")
@@ -132,8 +132,10 @@ def view(callers: Callers, rng: Rng, client: str) -> None:
 
 
 def get_many(callers: Callers, rng: Rng, client: str) -> None:
-    keys = draw_keys(rng)
-    options = _draw_options(callers, rng)
+    read_keys(callers, rng, client, draw_keys(rng), _draw_options(callers, rng))
+
+
+def read_keys(callers: Callers, rng: Rng, client: str, keys: list[Key], options: Options) -> None:
     targets = []
     if rng.flip_coin():
         results = callers.call(client, "get_many", keys, **options)
@@ -152,14 +154,14 @@ def submit_gets(callers: Callers, rng: Rng, client: str) -> None:
             options = _draw_options(callers, rng)
             target = rng.mostly(None, _draw_target(rng, key))
             if target is None:
-                future = callers.call(client, "submit_get", key, **options)
+                call = callers.submit(client, "submit_get", key, **options)
                 if rng.one_in(8):
-                    callers.cluster.interrupt(rng, future.cancel)
+                    callers.cluster.cancel(rng, call.future)
             else:
-                future = callers.call(client, "submit_get_into", key, target, **options)
-            reads.append((key, options, target, future))
-    for key, options, target, future in reads:
-        _check_read(callers, client, key, wait_for_result(future), options, target)
+                call = callers.submit(client, "submit_get_into", key, target, **options)
+            reads.append((key, options, target, call))
+    for key, options, target, call in reads:
+        _check_read(callers, client, key, callers.wait_for_result(call), options, target)
 
 
 def load_prefix(callers: Callers, rng: Rng, client: str) -> None:

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from pinfold.core.answers import CopyLine
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import INCOMING, RETIRING, SLOT_BYTES, HoldKind, Key
+from pinfold.core.ids import (
+    INCOMING,
+    NO_COPY,
+    RETIRING,
+    SLOT_BYTES,
+    CopyId,
+    GroupId,
+    HoldKind,
+    Key,
+    group_id,
+)
 from pinfold.loops.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls import puts, reads
 from pinfold.verify.simulator.calls.callers import CLIENTS, NAMED_CLIENT, Callers, list_places
 from pinfold.verify.simulator.calls.model import Fault, Hold
-from pinfold.verify.simulator.calls.prompts import MODELS, NODES, STORE, TENANT, draw_key
+from pinfold.verify.simulator.calls.prompts import MODELS, NODES, STORE, TENANT, draw_prompt
 from pinfold.verify.simulator.config import Rng
 
 Step = Callable[[Callers, Rng, str], None]
@@ -39,7 +50,9 @@ def _release_request(callers: Callers, client: str, request: str, timeout_ms: in
     if isinstance(result, CallFailed):
         require(model.faults, "CALL-1", f"a release fails without a cause: {result}")
         model.faults.append(Fault.EXPIRY)
+        model.failed_releases.add((client, request))
     else:
+        model.failed_releases.discard((client, request))
         model.holds = [h for h in model.holds if (h.client, h.request) != (client, request)]
         model.lookups.discard((client, request))
 
@@ -72,9 +85,23 @@ def _list_causes(callers: Callers, key: Key, expected_epoch: int) -> list[str]:
     return causes
 
 
+def _cache_routes(callers: Callers, prompt: list[Key], key: Key) -> list[Key]:
+    """Give all clients routes that are about to be stale. Return the keys in the copy of `key`."""
+    if callers.model.faults:
+        return []
+    copies: dict[GroupId, CopyId] = {}
+    for client in CLIENTS:
+        located = callers.call(client, "locate", prompt, prefix=False)
+        copies = {route.group: route.copy for route in located.routes}
+    copy = copies.get(group_id(key), NO_COPY)
+    return [other for other in prompt if copies.get(group_id(other)) == copy]
+
+
 def evict_cache(callers: Callers, rng: Rng, client: str) -> None:
     model = callers.model
-    key = draw_key(rng)
+    prompt = draw_prompt(rng)
+    key = rng.pick(prompt)
+    stored_with = _cache_routes(callers, prompt, key)
     epoch = rng.mostly(0, WRONG_EPOCH)
     wait = rng.flip_coin() and not model.faults
     timeout_ms = callers.draw_timeout(rng)
@@ -93,6 +120,11 @@ def evict_cache(callers: Callers, rng: Rng, client: str) -> None:
         release_all(callers)
     model.on_evicted(client, key)
     callers.touch([key])
+    if not model.faults:
+        callers.audit()
+        for other in stored_with:  # a client does not read what it has evicted
+            model.entries[other].routed[client] = set()
+        reads.read_keys(callers, rng, client, prompt, {})
 
 
 def purge(callers: Callers, rng: Rng, client: str) -> None:
@@ -112,7 +144,9 @@ def purge(callers: Callers, rng: Rng, client: str) -> None:
 def transfer(callers: Callers, rng: Rng, client: str) -> None:
     """Move or replicate a key. Under a fault, later calls meet the unfinished transfer."""
     model = callers.model
-    key = draw_key(rng)
+    prompt = draw_prompt(rng)
+    key = rng.pick(prompt)
+    _cache_routes(callers, prompt, key)
     target = rng.pick((*NODES, STORE))
     method = "move_cache" if target == STORE else rng.pick(("move_cache", "replicate"))
     options = {"deadline_ms": rng.pick((0, 20_000)), "timeout_ms": callers.draw_timeout(rng)}
@@ -138,6 +172,7 @@ def transfer(callers: Callers, rng: Rng, client: str) -> None:
             callers.call(client, "await_settled", key, result.move)
         callers.cluster.wait_until_passes(check_arrival)
         _wait_for_old_copies(callers)
+        reads.read_keys(callers, rng, rng.pick(CLIENTS), prompt, {})
 
 
 def _wait_for_old_copies(callers: Callers) -> None:
@@ -157,10 +192,14 @@ def _wait_for_old_copies(callers: Callers) -> None:
 
 
 def reconnect(callers: Callers, rng: Rng, client: str) -> None:
-    """CALL-3: closing ends a client's holds, unless its successor inherits them by name."""
+    """CALL-3: a client's holds end with it, unless its successor inherits them by name."""
     recover(callers, rng)
     model = callers.model
-    callers.caches[client].close()
+    is_crash = rng.one_in(3)
+    if is_crash:
+        callers.cluster.crash(callers.caches[client])
+    else:
+        callers.caches[client].close()
     cache = callers.caches[client] = callers.connect(client, rng)
     if client == NAMED_CLIENT:
         callers.call(client, "release_request", "")
@@ -170,6 +209,8 @@ def reconnect(callers: Callers, rng: Rng, client: str) -> None:
     else:
         model.holds = [hold for hold in model.holds if hold.client != client]
         model.lookups = {(owner, request) for owner, request in model.lookups if owner != client}
+        if callers.cluster.is_virtual and not is_crash:
+            callers.audit_holds()  # without waiting for the lease
 
 
 def inject_fault(callers: Callers, rng: Rng, *_: object) -> None:
@@ -182,6 +223,17 @@ def inject_fault(callers: Callers, rng: Rng, *_: object) -> None:
         fault = callers.cluster.inject_fault(rng, callers.may_lose_data)
     callers.log.append(f"fault: {fault.value}")
     callers.model.faults.append(fault)
+
+
+def _check_lost_holds(callers: Callers) -> None:
+    """CALL-3: a hold that was not released either remains, or is in `lost_holds`."""
+    remaining = {line.hold for group in callers.describe_all() for line in group.holds}
+    for hold in callers.model.holds:
+        if hold.id is not None:
+            is_reported = hold.id in callers.caches[hold.client].lost_holds
+            require(
+                is_reported != (hold.id in remaining), "CALL-3", f"lost_holds errs on {hold.id}"
+            )
 
 
 def recover(callers: Callers, rng: Rng, *_: object) -> None:
@@ -199,7 +251,10 @@ def recover(callers: Callers, rng: Rng, *_: object) -> None:
         for node in cache.status().nodes:
             if not node.store:
                 cache.stat(node.address)
+    for client, request in sorted(model.failed_releases):
+        _release_request(callers, client, request)
     if model.may_lose_holds:
+        callers.cluster.wait_until_passes(partial(_check_lost_holds, callers))
         release_all(callers)
     _wait_for_old_copies(callers)
     model.end_faults()
