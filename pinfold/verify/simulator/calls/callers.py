@@ -103,6 +103,8 @@ class Callers:
 
     def connect(self, client: str, rng: Rng) -> Connection:
         settings = {name: rng.pick(each) for name, each in CLIENT_SETTINGS.items() if rng.one_in(4)}
+        if rng.one_in(4):  # a transfer of many round trips can be interrupted halfway
+            settings |= {"chunk_blocks_max": 1, "write_window": 1, "read_window": 1}
         if client == NAMED_CLIENT:
             settings["session_name"] = client
         self.log.append(f"{client} = connect({settings})")
