@@ -70,6 +70,8 @@ class LinkDetector:
         """Since when each read that has another copy has waited for its present one."""
         self._checked_ms = self._report_ms = 0
         self._lost_directory = ""
+        self.key_refusal = ""
+        """Why every directory refuses this client's access key, or "" if they do not."""
 
     @property
     def next_wakeup_ms(self) -> int | None:
@@ -154,5 +156,7 @@ class LinkDetector:
             self._warn(
                 "pinfold: this client gets no response from the directory at %s: %s",
                 self._lost_directory,
-                (leader and leader.standby) or "check that it runs, and the network",
+                self.key_refusal
+                or (leader and leader.standby)
+                or "check that it runs, and the network",
             )

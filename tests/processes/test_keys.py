@@ -251,7 +251,9 @@ def test_only_admin_and_owning_tenant_can_mmap_node_memory(secured_cluster: Secu
 
 
 @pytest.mark.server_warns("refused a message", "refused a request", "dropped a message")
-def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredCluster) -> None:
+def test_revoked_key_is_refused_on_open_connections(
+    secured_cluster: SecuredCluster, caplog: pytest.LogCaptureFixture
+) -> None:
     file = make_key(secured_cluster.folder, "client:a", "second")
     public = read_key(file).pair.public
     allowlist = secured_cluster.folder / "allowed"
@@ -276,6 +278,7 @@ def test_revoked_key_is_refused_on_open_connections(secured_cluster: SecuredClus
         )
         for _ in range(20):  # enough failures to open the circuit breaker
             assert refusal_reason(lambda: cache.status(timeout_ms=100)) == "Forbidden"
+        assert "the network" not in caplog.text
     assert secured_cluster.is_group_intact(), "the tenant's other key still works"
 
 
