@@ -121,6 +121,7 @@ def _list_captured_defaults(code: CodeType, file: str) -> set[str]:
 
     Only the source tells them from optional arguments. Without it, the result is empty.
     """
+    linecache.checkcache(file)  # the playground checks each edit under the same file name
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:
