@@ -62,7 +62,8 @@ def _load_from_cells(op: GetChunks, cells: dict[GroupId, Cell]) -> Plan[Results]
         if isinstance(outcome, Done):
             results.update(zip(parts[cell], outcome.value, strict=True))
         else:
-            results.update(dict.fromkeys(parts[cell], outcome.as_result()))
+            failed: Failed = outcome.as_result()
+            results.update([(position, failed) for position in parts[cell]])
     return results
 
 
