@@ -186,7 +186,7 @@ class Draw:
             if kind in QUERIES:
                 op = calls.Ask(op)
             elif kind in (*BODIES, commands.Batch):
-                op = calls.Do(op)
+                op = calls.Do(op, wait_for_space=self.number % 4 == 3)
             run.submit_call(client, op, timeout_ms, self._sometimes_cancel_move)
 
     def _extend_to_load(self, get: calls.GetGroup) -> calls.GetChunks:
