@@ -39,8 +39,9 @@ def check_run_is_split_at_limit(step: Step) -> None:
         return
     length = len(spec.members)
     if refusal:
-        require(refusal.split.longest < length, "RUN-3", "a run that fits is split")
-        length = refusal.split.longest
+        longest = refusal.split.longest if refusal.split else length
+        require(longest < length, "RUN-3", "a run that fits is split")
+        length = longest
     state = step.before
     in_service = [name for name in state.nodes if is_in_service(state, name)]
     # The directory may or may not avoid a node that reports a fault.
