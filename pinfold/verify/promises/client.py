@@ -108,4 +108,6 @@ def check_stale_route_costs_an_attempt(step: ClientStep) -> None:
         new = step.after.calls.get(request.owner)
         if old and new and type(old.op) is GetGroup:
             is_used = new.attempt > old.attempt or len(new.route.replicas) < len(old.route.replicas)
-            require(is_used, "ROUTE-1", "a stale route uses no attempt")
+            # A read may overtake the directory's order to a relay, and is then sent again.
+            is_resent = old.route.loadable and step.event.token in step.after.exchanges
+            require(is_used or is_resent, "ROUTE-1", "a stale route uses no attempt")

@@ -101,10 +101,12 @@ def check_new_capacity_starts_work(step: Step) -> None:
     """CAP-2, TIME-1: a change of capacity resumes eviction and drains. No news asks for no tick."""
     before, after = step.before, step.after
     name = step.event.node
+    has_closed_view = not set(before.viewed.get(name, ())) <= set(step.event.viewed)
+    has_news = step.ready.persist or step.event.reads or has_closed_view
     if count_withheld_slots(get_link(before, name)) != count_withheld_slots(after.links[name]):
         is_noticed = after.alarm_at <= step.now and not after.futile_visits
         require(is_noticed, "CAP-2", "the new capacity of {} starts no work", name)
-    elif not (step.ready.persist or step.event.reads or before.read_rates or before.deferred):
+    elif not (has_news or before.read_rates or before.deferred):
         require(after.alarm_at == before.alarm_at, "TIME-1", "a plain heartbeat asks for a tick")
 
 
