@@ -12,7 +12,13 @@ def test_new_quota_evicts_a_chain_from_its_tail() -> None:
     for name in chain:
         world.put(name, parent=parent)
         parent = group_id_of(name)
-    world.execute(commands.SetLimits(make_spec("a").key.tenant, quota_bytes=4 * SLOT_BYTES))
+    world.tick()  # ranks the groups, as yet without a quota
+    tenant = make_spec("a").key.tenant
+    world.execute(commands.SetLimits(tenant, quota_bytes=4 * SLOT_BYTES))
+    while world.state.tenant_slots.get(tenant, 0) <= 4:
+        world.tick()
+    assert world.state.recounting is not None
+    assert world.execute(commands.Create(make_spec("new"))).refusal.check == "quota"
     for _ in range(3 * len(chain)):
         world.tick()
         kept = [name for name in chain if world.is_in_state(name, State.LOCAL)]
