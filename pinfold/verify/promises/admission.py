@@ -263,6 +263,7 @@ def check_put_evicts_no_more_than_needed(step: Step) -> None:
     taken = count_unfreed_slots(state, node) + spec.slots
     if state.links[node].symptoms:  # a hung transfer can keep freed slots in use
         taken += state.stuck_freeing.get(node, 0)
+    taken += state.links[node].stalled  # so can a stalled client
     above_watermark = taken - step.config.high * capacity // 1000
     needed = max(taken - capacity, min(spec.slots, above_watermark))
     sizes = [copy.slots for copy in copies]

@@ -58,7 +58,7 @@ class RandomClients:
         if rng.one_in(3):  # it asks for a notification, and may join a write
             writing = [group.spec for group in walk.state.groups.values() if group.state is WRITING]
             first.spec = rng.pick([first.spec, *writing[:1]])
-            first.promise = walk.token
+            first.promise = f"{walk.token}.put"  # a session may be opened with the plain token
             first.write_ms = rng.pick((0, 1, 900, 9_000))
             first.tier = rng.pick(tuple(Tier))
         if rng.one_in(3):  # it leaves the choice of a node to the directory, with hints
