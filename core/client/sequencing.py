@@ -216,6 +216,8 @@ def on_unsendable_batch(ctx: StepContext, event: SendApart) -> None:
             if should_requeue:
                 ctx.state.queue.appendleft(evolve(item, alone=True))
             ctx.update_call(ctx.state.calls[item.owner], queued=should_requeue, sequence=0)
+        elif should_requeue and is_release_command(item.body):
+            ctx.state.queue.appendleft(evolve(item, alone=True))  # or its hold would leak
     _keep_resending_in_background(ctx, pending, cancelled=True)
 
 

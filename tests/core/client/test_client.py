@@ -439,3 +439,14 @@ def test_unsolicited_node_response_is_dropped(answer: requests.NodeAnswer) -> No
     harness.step(answer)
     assert (harness.sent, harness.replies) == ([], {})
     assert pickle.dumps(harness.client.state) == before
+
+
+def test_unsendable_batch_keeps_the_releases_of_ended_calls() -> None:
+    harness = ClientHarness()
+    releases = [commands.ReleaseRequest(request) for request in "xy"]
+    for release in releases:
+        harness.call(release.request, Do(release))
+        harness.cancel(release.request)
+    harness.open_session()
+    harness.step(SendApart(harness.take_command(commands.Batch).sequence))
+    assert [harness.take_command(commands.ReleaseRequest).body for _ in releases] == releases
