@@ -24,7 +24,6 @@ standard library.
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import mmap
 import os
 import struct
@@ -283,6 +282,8 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
 
     Raises OSError.
     """
+    import fcntl  # embedding hosts import this module on systems without it
+
     size = 1 << (2 * slots).bit_length()
     _, _, data_offset = _compute_section_offsets(slots, size)
     descriptor = _create_memfd()
