@@ -6,6 +6,7 @@ Each check starts from the state that the run has left, and gives the cluster on
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from pinfold.core import commands
@@ -129,6 +130,12 @@ def _check_repairs_and_drain(run: Run) -> None:
     advance_until(run, "promised copies return", list_short_groups, "REPL-1")
     name = NodeName(run.world.shape.node_names[0])
     _insist(run, lambda: Do(commands.Drain(name)))
+    shape = run.world.shape
+    if "tenant" in shape.settings.get("node", {}) and not shape.ssd:
+        # With DRAM reserved and no SSD, other tenants' groups may fit on no other node.
+        others = {spec.key.tenant for spec in SPECS} - {shape.settings["node"]["tenant"]}
+        for tenant in sorted(others):
+            _insist(run, partial(Do, commands.Purge(tenant)))
     advance_until(
         run, "a drain ends", lambda run: list(run.directory_state.copies_at.get(name, ()))
     )
