@@ -53,6 +53,7 @@ class Deployment(Protocol):
 
     def together(self) -> AbstractContextManager[None]:
         """Return a context whose `submit_*` calls run concurrently."""
+        ...
 
     def cancel(self, rng: Rng, future: Future[Any]) -> None:
         """Cancel a submitted call at some point before it has ended, or not at all."""
