@@ -362,6 +362,26 @@ def test_tampered_frame_fails_the_call(cluster, wiretap, change, call):
         assert cache.find_prefix([old, new]) == 1
 
 
+@pytest.mark.parametrize("run", [1, 32])
+def test_tampered_frame_spares_the_rest_of_a_batch(cluster, wiretap, run):
+    def damage_long_frames(frames):
+        for frame in frames:
+            yield frame[:-1] + bytes([frame[-1] ^ 1]) if len(frame) > MIB else frame
+
+    small = make_key()
+    chain = [make_key(), make_key()]
+    with connect(cluster) as cache:
+        cache.put_cache(small, [bytes(200 * KIB)])
+        cache.store_chain(chain, [[bytes(2 * MIB)]] * 2, run=run)
+    wiretap.change = damage_long_frames
+    with connect(cluster, route_attempts=1) as cache:
+        intact, missing, *damaged = cache.get_many([small, make_key(), *chain])
+        assert missing.refusal.reason == "UnknownGroup"
+        assert intact.data == (bytes(200 * KIB),)
+        assert all("Corrupt" in str(each.refusal) for each in damaged)
+        assert cache.find_prefix(chain) == 2
+
+
 @pytest.mark.server_warns("dropped a message")
 def test_client_can_neither_take_nor_release_a_streams_guard(cluster):
     node = cluster.nodes["n1"].endpoint

@@ -8,7 +8,7 @@ and otherwise in a worker thread. Everything in this module runs in the loop's t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ from pinfold.core.client.calls import CallId, StreamReport
 from pinfold.core.client.state import Exchange
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Peer
+from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import Blocks, NodeRefused, Read, Write
 from pinfold.loops.broken_links import Ping
 from pinfold.loops.callers import Caller
@@ -138,16 +138,15 @@ class ClientStreams:
                 events += self._on_job_finished(job, outcome)
         return events
 
-    def _on_job_finished(self, job: Job, outcome: Outcome) -> list[StreamReport]:
+    def _on_job_finished(self, job: Job, outcome: Outcome) -> Sequence[NodeRefused | StreamReport]:
         transfers = map(self._transfers.get, job.tokens)
         unanswered = [each for each in transfers if each and each.job is job]
         is_usable = self.pool.is_usable(job.node)
         if job.holds_buffers:
             self._fail_transfers(unanswered, Refusal("Cancelled", "the connection is closing"))
         elif outcome.ending is Ending.TAMPERED:
-            self._fail_transfers(
-                unanswered, Refusal("Corrupt", f"{outcome.error}, from {job.node}")
-            )
+            refusal = Refusal("Corrupt", f"{outcome.error}, from {job.node}")
+            return self._refuse_tampered_transfers(unanswered, refusal)
         elif outcome.ending is Ending.BROKEN:
             self._send_as_messages(unanswered + self._recover_sent_writes(job))
             return [StreamReport(job.node, is_usable, self._list_waiting_tokens(job))]
@@ -159,6 +158,21 @@ class ClientStreams:
         if is_open and job.node not in self._machine.state.streamed:
             return [StreamReport(job.node)]
         return []
+
+    def _refuse_tampered_transfers(
+        self, transfers: list[Transfer], refusal: Refusal
+    ) -> list[NodeRefused]:
+        """Fail the transfers' calls. Of a load, refuse only these reads, and keep the rest."""
+        refused = []
+        for transfer in transfers:
+            record = self._machine.state.calls.get(transfer.call)
+            if record is not None and record.positions:
+                self._transfers.pop(transfer.token, None)
+                copy = transfer.message.copy
+                refused.append(NodeRefused(NodeName(""), transfer.token, copy, refusal))
+            else:
+                self._fail_transfers([transfer], refusal)
+        return refused
 
     def _recover_sent_writes(self, job: Job) -> list[Transfer]:
         """Return the unanswered writes whose bytes may have been lost with a stream."""
