@@ -8,10 +8,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from benchmarks.clusters import RemoteClientWire
 from pinfold import CallFailed, Connection, connect
+from pinfold.core.client.rpc import STREAMED_BYTES_MIN
 from pinfold.core.errors import InvariantViolation
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.verify.simulator.calls import steps
+from pinfold.verify.simulator.calls import expiry, prompts, puts, queries, steps
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.execution import (
     check_execution,
@@ -22,6 +24,7 @@ from pinfold.verify.simulator.calls.execution import (
 from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault
 from pinfold.verify.simulator.calls.prompts import NODES, draw_key
 from pinfold.verify.simulator.config import Rng
+from tests.support.awaiting import AwaitingConnection
 
 DICE = st.integers(0, 2**32)
 STEPS = st.sampled_from([step for step, weight in steps.WEIGHTS.items() for _ in range(weight)])
@@ -105,6 +108,30 @@ def test_model_reports_a_faulty_connection(monkeypatch, defect, invariant):
     assert invariant in map(find_violation, range(50))
 
 
+@pytest.mark.parametrize(
+    ("step", "method", "forced"),
+    [
+        (queries.advise, "advise", {"decode_tokens": 0}),
+        (queries.list_groups, "list_groups", {"node": ""}),
+        (steps.drain, "drain", {"on": False}),
+        (expiry.expire_keys, "locate", {"touch": False}),
+        (expiry.expire_keys, "locate", {"touch": True}),
+    ],
+)
+def test_model_reports_an_ignored_option(monkeypatch, step, method, forced):
+    call = getattr(Connection, method)
+    monkeypatch.setattr(Connection, method, lambda *a, **k: call(*a, **k | forced))
+
+    def repeat_step():
+        with start_callers(0) as callers:
+            for dice in range(50):
+                steps.run_step(callers, puts.store_chain, dice)
+                steps.run_step(callers, step, dice)
+
+    with pytest.raises(InvariantViolation, match=r"CALL-[12]"):
+        repeat_step()
+
+
 @pytest.mark.parametrize("places", [(), ("n1",)])
 def test_comparison_reports_what_runs_lose(places):
     key = draw_key(Rng(0))
@@ -123,12 +150,15 @@ class Processes:
     now = 0
     together = nullcontext
 
-    def __init__(self, cluster, victims):
+    def __init__(self, cluster, open_connection, victims):
+        self.open_connection = open_connection
         self.cluster = cluster
         self.victims = list(victims)
 
     def connect(self, name, **values):
-        return connect(self.cluster.endpoint, timeout_ms=30_000, lease_ms=60_000, **values)
+        return self.open_connection(
+            self.cluster.endpoint, timeout_ms=30_000, lease_ms=60_000, **values
+        )
 
     def cancel(self, rng, future):
         """Cancel nothing: no public call shows when a cancelled put can no longer take effect."""
@@ -155,29 +185,47 @@ class Processes:
         return check()
 
 
+def connect_to_one_cell(endpoint, **values):
+    return connect(f"only={endpoint}", **values)
+
+
+def connect_over_tcp(endpoint, **values):
+    return connect(endpoint, make_wire=RemoteClientWire, **values)
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("seed", "victims"),
-    [(1, ()), pytest.param(2, ("n1", "directory"), marks=pytest.mark.nightly)],
+    ("seed", "open_connection"),
+    [(1, connect), (2, AwaitingConnection), (3, connect_to_one_cell), (4, connect_over_tcp)],
 )
-def test_real_processes_keep_the_promises_of_calls(seed, victims):
+@pytest.mark.parametrize(
+    "victims", [(), pytest.param(("n1", "directory"), marks=pytest.mark.nightly)]
+)
+def test_real_processes_keep_the_promises_of_calls(monkeypatch, seed, victims, open_connection):
     values = {
-        "node.dram": "32MiB",
-        "node.ssd": "32MiB",
-        "directory.eviction": "lru",
+        "node.dram": "64MiB",
+        "node.ssd": "64MiB",
+        "directory.eviction": "ttl",
         "directory.grace": "50ms",
         "directory.scan": "200ms",
         "directory.repair": "100ms",
     }
+    uses_streams = open_connection is connect_over_tcp
+    if uses_streams:  # only the smallest chunks travel as messages
+        monkeypatch.setattr(prompts, "BLOCK_BYTES", STREAMED_BYTES_MIN // 2)
     rng = Rng(seed)
     with LocalCluster(ClusterOptions(NODES, values=values)) as cluster:
-        processes = Processes(cluster, victims)
+        processes = Processes(cluster, open_connection, victims)
         with closing(Callers(processes, rng)) as callers:
-            for _ in range(4):
-                for step, dice in draw_script(rng, 30):
+            scripts = [draw_script(rng, 30) for _ in range(1 + len(victims))]
+            scripts.append([(step, rng.random_below(2**32)) for step in steps.WEIGHTS])
+            for script in scripts:
+                for step, dice in script:
                     if step is not steps.inject_fault:
                         steps.run_step(callers, step, dice)
                 steps.run_step(callers, steps.recover, 0)
                 if processes.victims:
                     steps.run_step(callers, steps.inject_fault, 0)
             steps.run_step(callers, steps.release_all, 0)
+            if uses_streams:
+                assert any(cache._loop.machine.state.streamed for cache in callers.caches.values())

@@ -2,7 +2,7 @@
 
 - `model`: what callers may expect of each key, given their calls' results and the faults
 - `callers`: connections whose calls are timed, and the audit of a cluster through public calls
-- `puts`, `reads`, `steps`: the calls and faults, with drawn options
+- `puts`, `reads`, `queries`, `expiry`, `steps`: the calls and faults, with drawn options
 - `cluster`: real connections to a cluster on virtual time
 - `execution`: seeded executions, and the comparison of `run=N` with `run=1`
 """

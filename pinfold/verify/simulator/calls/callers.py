@@ -22,6 +22,8 @@ T = TypeVar("T")
 NAMED_CLIENT: Final = "b"
 CLIENTS: Final = ("a", NAMED_CLIENT)
 GROUPS_MAX: Final = 1_000
+BACKGROUND_MS: Final = 60_000
+"""The timeout of a wait for the cluster's background work."""
 STORED_OPTIONS: Final = ("request", "sequence", "block_ids", "priority", "recompute_cost", "ttl_ms")
 MASKING_OPTIONS: Final = ("keep_pin", "copies", "node", "checksum", "timeout_ms")
 """Half of the executions omit each of these, because it keeps calls from some of their paths."""
@@ -63,6 +65,9 @@ class Deployment(Protocol):
 
     def settle(self) -> None:
         """On virtual time, finish the background work that waits for no timer."""
+
+    def advance(self, ms: int, /) -> object:
+        """On virtual time, let time pass."""
 
     def inject_fault(self, rng: Rng, may_lose_data: bool) -> Fault: ...
 
@@ -248,8 +253,14 @@ class Callers:
             require(is_known, "CALL-3", f"no caller has {line}")
 
 
+def strip_cell(node: str) -> str:
+    """Return the name of a node, which a cell list reports as `CELL/NODE`."""
+    _, _, name = node.rpartition("/")
+    return name
+
+
 def list_places(described: Described) -> set[str]:
-    return {STORE if copy.store else copy.node for copy in list_readable(described)}
+    return {STORE if copy.store else strip_cell(copy.node) for copy in list_readable(described)}
 
 
 def check_options_are_stored(key: Key, options: dict[str, Any], described: Described) -> None:

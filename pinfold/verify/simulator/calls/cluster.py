@@ -89,7 +89,7 @@ class VirtualCluster(EmbeddedCluster):
         """The calls whose callers cancel them just as their results arrive."""
         self._deliveries = 0
         self._damaged_link = ("", "")
-        directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="lru")
+        directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="ttl")
         config = EmbeddedConfig(
             NODES,
             tuple((tier, SLOTS) for tier in (Tier.HBM, Tier.DRAM, Tier.SSD)),

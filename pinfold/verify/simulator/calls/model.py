@@ -298,8 +298,8 @@ def get_reason(failure: CallFailed) -> str:
     refusal = failure.refusal
     if refusal.reason != "Degraded":
         return refusal.reason
-    _, _, wrapped = refusal.detail.partition(": ")
-    reason, _, _ = wrapped.partition(";")
+    labelled, _, _ = refusal.detail.partition(";")
+    _, _, reason = labelled.rpartition(": ")  # after the mode, and the cell if there is one
     return reason
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from hashlib import shake_128
 from typing import Final
 
@@ -17,6 +16,7 @@ BLOCKS_BY_MODEL: Final = {"small": 1, "medium": 2, "large": 3}
 MODELS: Final = (*BLOCKS_BY_MODEL, *["medium"] * 3)
 """One model is popular, so that calls often meet the same keys."""
 DOCUMENT_CHUNKS: Final = 8
+BLOCK_BYTES: Final = 16
 
 
 def draw_prompt(rng: Rng) -> list[Key]:
@@ -44,7 +44,7 @@ def draw_keys(rng: Rng) -> list[Key]:
 
 def list_sizes(key: Key) -> list[int]:
     """Return a key's block sizes. A question's last chunk is shorter, which ends a run."""
-    first = 9 if key.prefix.endswith("-end") else 16
+    first = BLOCK_BYTES // 2 + 1 if key.prefix.endswith("-end") else BLOCK_BYTES
     return [first + block for block in range(key.blocks)]
 
 
@@ -52,7 +52,6 @@ def format_key(key: Key) -> str:
     return f"{key.model}/{key.prefix}"
 
 
-@cache
 def make_content(key: Key, version: int) -> Content:
     """Return blocks that differ from those of every other key, version and position."""
     seed = f"{format_key(key)} {version}"

@@ -12,7 +12,7 @@ from pinfold.client.writer import Writer
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.loops.future import CallFailed
 from pinfold.verify.reference.view import require
-from pinfold.verify.simulator.calls.callers import CLIENTS, Callers, list_places
+from pinfold.verify.simulator.calls.callers import CLIENTS, Callers, list_places, strip_cell
 from pinfold.verify.simulator.calls.model import Fault, Put, Value
 from pinfold.verify.simulator.calls.prompts import (
     NODES,
@@ -104,7 +104,8 @@ def _check_placement(callers: Callers, put: Put) -> None:
     if put.result.created and not callers.model.faults:
         written = [copy for copy in described.copies if copy.copy == put.result.copy]
         require(written, "CALL-1", f"{name} lacks the copy that its put returned")
-        require(options["node"] in ("", written[0].node), "CALL-1", f"{name} is on another node")
+        node = strip_cell(written[0].node)
+        require(options["node"] in ("", node), "CALL-1", f"{name} is on another node")
         # A read promotes a copy, and a transfer to a further copy is a read.
         if len(places) == 1 and callers.cluster.is_virtual:
             require(written[0].tier is options["tier"], "CALL-1", f"{name} is in another tier")

@@ -1,4 +1,4 @@
-"""The steps of an execution: those of `puts` and `reads`, releases, removals and faults."""
+"""The steps of an execution: those of the other modules, releases, removals, moves and faults."""
 
 from __future__ import annotations
 
@@ -21,8 +21,14 @@ from pinfold.core.ids import (
 )
 from pinfold.loops.future import CallFailed
 from pinfold.verify.reference.view import require
-from pinfold.verify.simulator.calls import puts, reads
-from pinfold.verify.simulator.calls.callers import CLIENTS, NAMED_CLIENT, Callers, list_places
+from pinfold.verify.simulator.calls import expiry, puts, queries, reads
+from pinfold.verify.simulator.calls.callers import (
+    BACKGROUND_MS,
+    CLIENTS,
+    NAMED_CLIENT,
+    Callers,
+    list_places,
+)
 from pinfold.verify.simulator.calls.model import Fault, Hold
 from pinfold.verify.simulator.calls.prompts import MODELS, NODES, STORE, TENANT, draw_prompt
 from pinfold.verify.simulator.config import Rng
@@ -133,8 +139,9 @@ def purge(callers: Callers, rng: Rng, client: str) -> None:
     release_all(callers)
     name = rng.pick(MODELS)
     revision = rng.pick(("", "", "1", "1", "unused"))
-    accepted = callers.call(client, "purge", TENANT, name, revision=revision)
-    outcome = callers.caches[client].await_purged(accepted.purge, timeout_ms=60_000).outcome
+    timeout_ms = callers.draw_timeout(rng)
+    accepted = callers.call(client, "purge", TENANT, name, revision=revision, timeout_ms=timeout_ms)
+    outcome = callers.caches[client].await_purged(accepted.purge, timeout_ms=BACKGROUND_MS).outcome
     require(outcome == "purged", "CALL-1", f"a purge ends with {outcome}")
     for key in list(callers.model.entries):
         if key.model == name and revision in ("", key.model_revision):
@@ -169,7 +176,9 @@ def transfer(callers: Callers, rng: Rng, client: str) -> None:
     else:
         require(not epoch, "CALL-1", "a move ignores expected_epoch")
         if method == "move_cache":
-            callers.call(client, "await_settled", key, result.move)
+            callers.call(
+                client, "await_settled", key, result.move, timeout_ms=options["timeout_ms"]
+            )
         callers.cluster.wait_until_passes(check_arrival)
         _wait_for_old_copies(callers)
         reads.read_keys(callers, rng, rng.pick(CLIENTS), prompt, {})
@@ -189,6 +198,29 @@ def _wait_for_old_copies(callers: Callers) -> None:
         if any(copy.pins for copy in old):
             release_all(callers)
         callers.cluster.wait_until_passes(check_freed)
+
+
+def drain(callers: Callers, rng: Rng, client: str) -> None:
+    """CALL-2: a drain empties a node and loses no key, and a running node is not forgotten."""
+    if callers.model.faults:
+        return
+    node = rng.pick(NODES)
+    request_drain = partial(
+        callers.call, client, "drain", node, timeout_ms=callers.draw_timeout(rng)
+    )
+    if rng.one_in(4):
+        result = request_drain(forget=True)
+        require(isinstance(result, CallFailed), "CALL-1", "a running node is forgotten")
+        return
+    release_all(callers)
+    request_drain()
+    outcome = callers.caches[client].await_drained(node, timeout_ms=BACKGROUND_MS).outcome
+    require(outcome == "drained", "CALL-1", f"a drain ends with {outcome}")
+    left = callers.auditor.list_groups(node=node).groups
+    require(not left, "CALL-1", f"a drained node has {len(left)} groups")
+    request_drain(on=False)
+    _wait_for_old_copies(callers)
+    callers.touch(callers.model.entries)
 
 
 def reconnect(callers: Callers, rng: Rng, client: str) -> None:
@@ -282,12 +314,17 @@ WEIGHTS: Final[dict[Step, int]] = {
     reads.pin_many: 1,
     reads.pin_prefix: 1,
     reads.ref: 1,
+    queries.advise: 1,
+    queries.list_groups: 2,
+    queries.await_readable: 1,
+    expiry.expire_keys: 1,
     release_hold: 2,
     release_request: 2,
     release_all: 3,
     evict_cache: 4,
     purge: 2,
     transfer: 3,
+    drain: 1,
     reconnect: 1,
     inject_fault: 7,
     recover: 3,
