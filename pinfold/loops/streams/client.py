@@ -165,7 +165,7 @@ class ClientStreams:
         """Fail the transfers' calls. Of a load, refuse only these reads, and keep the rest."""
         refused = []
         for transfer in transfers:
-            record = self._machine.state.calls.get(transfer.call)
+            record = None if transfer.call is None else self._machine.state.calls.get(transfer.call)
             if record is not None and record.positions:
                 self._transfers.pop(transfer.token, None)
                 copy = transfer.message.copy

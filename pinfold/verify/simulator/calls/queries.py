@@ -43,7 +43,7 @@ def advise(callers: Callers, rng: Rng, client: str) -> None:
         )
         for node in NODES
     }
-    options = {
+    options: dict[str, Any] = {
         "policy": rng.pick(("cost", rng.pick(list(POLICIES)))),
         "costs": Costs(compute=rng.pick((30, 50))),
         "number": rng.random_below(len(workers)),
