@@ -82,7 +82,9 @@ class Found:
 
     def event(self, tier: Tier, *, compared: bool = True) -> InstanceFound:
         """Return the event that reports this instance to the node state machine at startup."""
-        is_read_in_parts = bool(self.spec.members) or (len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20)
+        is_read_in_parts = bool(self.spec.members) or (
+            len(self.checksums) > 1 and self.spec.size_bytes > 1 << 20
+        )
         return InstanceFound(
             self.copy,
             self.spec,

@@ -12,7 +12,13 @@ from threading import Condition
 from typing import TYPE_CHECKING, Final
 
 from pinfold.backends.checksums import get_checksum_function
-from pinfold.backends.tier import ByteTier, TierCorrupt, TierLost, check_blocks, split_into_adjacent_blocks
+from pinfold.backends.tier import (
+    ByteTier,
+    TierCorrupt,
+    TierLost,
+    check_blocks,
+    split_into_adjacent_blocks,
+)
 from pinfold.backends.tiers.filetier import RUN_BYTES_MAX
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.effects import CloneInstance
@@ -77,7 +83,7 @@ class ArrivingRun:
             raise TierLost(f"{self.clone.target.copy} has left memory")
 
     def _bring(self, blocks: Sequence[int]) -> None:
-        """Return once `blocks` are in the target. Blocks that another thread fails on are retried."""
+        """Return once `blocks` are in the target. Retry those that another thread fails on."""
         while piece := self._claim_piece(blocks):
             copied: dict[int, int] = {}
             try:
@@ -94,7 +100,9 @@ class ArrivingRun:
             while missing := [block for block in blocks if block not in self._arrived]:
                 self._check_open()
                 if free := [block for block in missing if block not in self._claimed]:
-                    piece = next(split_into_adjacent_blocks(self.clone.spec.sizes, free, self._piece_bytes))
+                    piece = next(
+                        split_into_adjacent_blocks(self.clone.spec.sizes, free, self._piece_bytes)
+                    )
                     self._claimed.update(piece)
                     return piece
                 self._changed.wait()

@@ -82,7 +82,9 @@ class SsdTier(FileTier):
             )
         super().release(instance)
 
-    def read_unverified(self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview], first_block: int = 0) -> None:
+    def read_unverified(
+        self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview], first_block: int = 0
+    ) -> None:
         """Fill `buffers` with adjacent blocks of a published copy. The caller must verify them."""
         self._check_open()
         layout = self._get_matching_header(copy, spec).layout

@@ -25,7 +25,16 @@ from pinfold.core import events, orders, requests
 from pinfold.core.effects import Instance, Ready
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Reason
-from pinfold.core.node import admission, copy_jobs, freeing, guards, io, registration, relaying, tiering
+from pinfold.core.node import (
+    admission,
+    copy_jobs,
+    freeing,
+    guards,
+    io,
+    registration,
+    relaying,
+    tiering,
+)
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import (
     NO_SPEC,

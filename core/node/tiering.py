@@ -441,7 +441,9 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
             return
 
 
-def promote_before_read(ctx: StepContext, copy: Copy, blocks: tuple[int, ...], span: int = 0) -> None:
+def promote_before_read(
+    ctx: StepContext, copy: Copy, blocks: tuple[int, ...], span: int = 0
+) -> None:
     """Start promoting a copy whose file is about to be read, or cancel its queued promotion.
 
     The load follows the promotion and uses its bytes, so the file is read once. A read never waits

@@ -233,7 +233,7 @@ def test_close_in_a_signal_handler_does_not_wait_for_its_own_thread(cluster, mon
 
     stack.callback(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, close))
     monkeypatch.setattr(streams, "copy_to_slab", interrupt_copy)
-    with pytest.raises(pinfold.CallFailed, match="closing|closed"):
+    with pytest.raises(pinfold.CallFailed, match=r"closing|closed"):
         cache.put_cache(make_key(), [bytes(MIB)])
     assert is_running == [False]
 
