@@ -188,7 +188,8 @@ class ClientEndpoint(_ClientBase, AsyncConnection):
             waiting = [asyncio.wrap_future(reserved)]
             await asyncio.wait(waiting, timeout=deadline_s - time.monotonic())
             node._check_running()
-            return AsyncReservation(node._guards, done.value.copy, self.config.client, writer)
+            view = node._guards.open_for_writing(done.value.copy, self.config.client)
+            return AsyncReservation(view, writer, done.value)
         except (Exception, asyncio.CancelledError):
             await _run_in_thread(writer.abort)
             raise
@@ -243,7 +244,8 @@ class BlockingClientEndpoint(_ClientBase, Connection):
             reserved = node._guards.when_reserved(done.value.copy, self.config.client)
             reserved.wait(deadline_s - time.monotonic())
             node._check_running()
-            return Reservation(node._guards, done.value.copy, self.config.client, writer)
+            view = node._guards.open_for_writing(done.value.copy, self.config.client)
+            return Reservation(view, writer, done.value)
         except BaseException:
             writer.abort()
             raise

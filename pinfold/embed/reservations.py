@@ -9,21 +9,17 @@ from typing import Any, Self
 from pinfold.backends.tiers.slab import Pieces
 from pinfold.client.aio import _run_in_thread
 from pinfold.client.writer import Writer
+from pinfold.core.answers import Created
 from pinfold.core.client.calls import PutDone
-from pinfold.core.ids import CopyId, Peer
-from pinfold.embed.views import PoolGuards, PoolView
+from pinfold.embed.views import PoolView
 from pinfold.loops.interrupts import run_to_completion
 
 
 class _ReservedBlocks:
-    """Guards the slots of a copy that the node has reserved for `client`. Raises `CallFailed`."""
-
-    def __init__(self, guards: PoolGuards, copy: CopyId, client: Peer, writer: Writer) -> None:
-        self._guards = guards
-        self._copy = copy
+    def __init__(self, view: PoolView, writer: Writer, created: Created) -> None:
+        self._view = view
         self._writer = writer
-        open_view = partial(guards.open_for_writing, copy, client)
-        self._view = run_to_completion(open_view, PoolView.release)
+        self._copy = created.copy
 
     @property
     def blocks(self) -> Sequence[Any]:
@@ -41,7 +37,7 @@ class _ReservedBlocks:
         return self._view.pages
 
     def _seal(self) -> PutDone:
-        finish = partial(self._guards.finish_writing, self._view, self._copy)
+        finish = partial(self._view._guards.finish_writing, self._view, self._copy)
         self._writer._adopt_blocks(run_to_completion(finish))
         return self._writer.seal()
 

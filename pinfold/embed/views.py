@@ -29,7 +29,7 @@ VIEW_OWNER: Final = "view:"
 """Starts `Acquire.owner` of a view's guards."""
 RESERVATION_PENDING: Final = ("copy_known", "has_space")
 """The checks that refuse a writer until the node has the directory's order, and the slots."""
-Blocks = list[tuple[Pieces, Layout]]
+Block = tuple[Pieces, Layout]
 
 
 def make_failure(reason: RefusalReason, detail: str) -> CallFailed:
@@ -44,7 +44,7 @@ class PoolView:
     """
 
     def __init__(
-        self, guards: PoolGuards, owner: str, located: Blocks, *, is_writable: bool
+        self, guards: PoolGuards, owner: str, *, is_writable: bool, located: Sequence[Block] = ()
     ) -> None:
         self._guards = guards
         self._owner = owner
@@ -128,8 +128,8 @@ class PoolGuards:
         name = self._loop.machine.config.name
         located = dict[CopyId, tuple[Pieces, ...]]()
 
-        def locate(owner: str) -> Blocks:
-            viewed: Blocks = []
+        def locate(owner: str) -> list[Block]:
+            viewed: list[Block] = []
             for route in routes:
                 if route.node != name:
                     raise make_failure(
@@ -174,12 +174,12 @@ class PoolGuards:
     def open_for_writing(self, copy_id: CopyId, writer: Peer) -> PoolView:
         """Guard a copy that is reserved for `writer`. Raises `CallFailed`."""
 
-        def locate(owner: str) -> Blocks:
+        def locate(owner: str) -> list[Block]:
             copy = self._acquire(owner, copy_id, writer, write=True)
             blocks = locate_blocks(copy.places[0].instance, copy.spec)
             return [(pieces, copy.spec.key.layout) for pieces in blocks]
 
-        return self._open(locate, is_writable=True)
+        return run_to_completion(partial(self._open, locate, is_writable=True), PoolView.release)
 
     def finish_writing(self, view: PoolView, copy_id: CopyId) -> Sequence[int]:
         """Release a writable view, and return the checksums of what the host has written."""
@@ -202,7 +202,7 @@ class PoolGuards:
             with self.lock:
                 self._end_guards(owner)
 
-    def _open(self, locate: Callable[[str], Blocks], *, is_writable: bool) -> PoolView:
+    def _open(self, locate: Callable[[str], list[Block]], *, is_writable: bool) -> PoolView:
         with self.lock:
             self._views += 1
             owner = f"{VIEW_OWNER}{self._views}"
@@ -213,7 +213,7 @@ class PoolGuards:
                 raise
             self.owners.add(owner)
         self._wake()  # the node reports its views to the directory
-        return PoolView(self, owner, located, is_writable=is_writable)
+        return PoolView(self, owner, is_writable=is_writable, located=located)
 
     def _acquire(self, owner: str, copy: CopyId, client: Peer, *, write: bool) -> Copy:
         loop = self._loop
