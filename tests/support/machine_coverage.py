@@ -48,6 +48,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/node/test_guards",
         "core/node/test_copy_jobs",
         "core/node/test_local_moves",
+        "core/node/test_relayed_reads",
     ),
     "client": (
         "core/client/test_client",
