@@ -94,8 +94,11 @@ def test_run_stays_off_an_old_node(release):
         with pytest.raises(CallFailed, match="upgrade it"):
             cache.move_cache(keys[1], "n1")
         cache.await_settled(keys[1], cache.move_cache(keys[1], "shared").move)
-        assert cache.get_cache(keys[2], near="n1").route.node == "n2"
+        # Only a read that keeps its pin waits for a replica. The others may be relayed.
         assert load(cache, keys) == 4
+        assert cache.get_cache(keys[2], near="n1").route.node in ("shared", "n2")
+        assert cache.get_cache(keys[2], near="n1", keep_pin=True).route.node == "n2"
+        assert {copy.node for copy in cache.describe(keys[2]).copies} == {"shared", "n2"}
 
 
 def test_old_directory_refuses_the_store_until_runs_are_drained(release):
