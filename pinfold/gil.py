@@ -7,8 +7,9 @@ release of the GIL costs a switch interval, so the pieces must then be few and l
 from __future__ import annotations
 
 import sys
+import time  # the playground imports this module, and WebAssembly has no `thread_time`
 from collections.abc import Iterator
-from time import monotonic, thread_time
+from time import monotonic
 from typing import Final
 
 PIECE_BYTES: Final = 2**20
@@ -41,12 +42,12 @@ class ContentionMeter:
         return self._score >= _SLOW_PIECES
 
     def __enter__(self) -> None:
-        self._idle_s = monotonic() - thread_time()
+        self._idle_s = monotonic() - time.thread_time()
 
     def __exit__(self, *exception: object) -> None:
         now = monotonic()
         interval_s = sys.getswitchinterval()
-        if now - thread_time() - self._idle_s < interval_s:
+        if now - time.thread_time() - self._idle_s < interval_s:
             self._score = max(0, self._score - 1)
             return
         self._score = min(self._score + 1, 2 * _SLOW_PIECES)
