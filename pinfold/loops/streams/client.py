@@ -94,16 +94,19 @@ class ClientStreams:
             lanes[transfer.node, transfer.caller].append(transfer)
         self._queued = []
         for (name, caller), transfers in lanes.items():
-            callers = [job.caller for job in self.pool.jobs if job.node == name]
+            running = [job for job in self.pool.jobs if job.node == name]
+            is_caller_busy = any(job.caller is caller for job in running)
             is_small = sum([each.size for each in transfers]) <= self._source.limits.parcel_bytes
-            if caller in callers or (not is_small and self._source.is_connecting(name)):
+            if is_caller_busy or (not is_small and self._source.is_connecting(name)):
                 self._queued += transfers
             elif is_small or not self.pool.is_usable(name):
                 self._send_as_messages(transfers)
-            elif len(callers) >= JOBS_PER_NODE_MAX:
-                self._queued += transfers
-            else:
+            elif len(running) < JOBS_PER_NODE_MAX:
                 self._start_job(transfers)
+            elif all(job.is_blocked for job in running):
+                self._send_as_messages(transfers)
+            else:
+                self._queued += transfers
 
     def _send_as_messages(self, transfers: list[Transfer]) -> None:
         for transfer in transfers:

@@ -87,8 +87,22 @@ class StreamFetches:
             if is_unwanted or has_failed or not self._pool.is_usable(node):
                 running.job.abort(Ending.CANCELLED)
         for node in list(self._queued):
-            if node not in self._running and not self._source.is_connecting(node):
+            if node in self._running:
+                self._overtake_blocked_job(node)
+            elif not self._source.is_connecting(node):
                 self._start_reads(node, self._queued.pop(node))
+
+    def _overtake_blocked_job(self, node: Peer) -> None:
+        """Send the reads of other fetches as messages, because they may be for a faster tier."""
+        running = self._running[node]
+        if not running.job.is_blocked:
+            return
+        blocked = {request.read.token for request in running.unanswered.values()}
+        for read in self._queued.pop(node).values():
+            if read.token in blocked:
+                self.try_queue(node, read)
+            elif self._find_copy(read):
+                self._wire.send(node, read)
 
     def _find_copy(self, read: Read) -> Copy | None:
         """Return the copy that a read fills, unless it has one of the blocks or has failed."""

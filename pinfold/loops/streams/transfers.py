@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from enum import Enum, auto
-from typing import Protocol
+from typing import Final, Protocol
 
 from attrs import define, frozen
 
@@ -15,6 +15,8 @@ from pinfold.core.requests import Blocks, NodeRefused, Read, Write
 from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempt
 from pinfold.transport.interface import StreamAddress
+
+BLOCKED_MS: Final = 250
 
 
 @define(eq=False)
@@ -98,6 +100,11 @@ class Job(ABC):
     def is_deserted(self) -> bool:
         """Whether the thread that should run the job has been interrupted."""
         return self.host is not None and not self.host.is_waiting
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it may be waiting for a slow disk or store, and so must delay no other job."""
+        return self.measure_stall_ms() >= BLOCKED_MS
 
     @property
     @abstractmethod
