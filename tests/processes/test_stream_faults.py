@@ -1,11 +1,13 @@
 """A broken stream costs one retry, and no client can exhaust a node through its streams."""
 
 import os
+import re
 import resource
 import signal
 import socket
 from contextlib import ExitStack, closing, suppress
 from itertools import count, takewhile
+from pathlib import Path
 from threading import Thread
 from time import monotonic
 
@@ -158,6 +160,35 @@ def test_truncated_and_trickling_requests_are_refused(cluster, stack):
         return truncated.has_input() and trickling.has_input()
 
     wait_until(are_closed, "the node has closed both streams", 20)
+
+
+@sends_bad_input
+def test_idle_stream_never_wakes_its_thread(cluster, stack):
+    address = find_address(cluster, stack.enter_context(connect(cluster)))
+    tasks = Path(f"/proc/{cluster.nodes['n1'].pid}/task")
+    before = set(tasks.iterdir())
+    stack.enter_context(open_stream(address))
+    (thread,) = wait_until(lambda: set(tasks.iterdir()) - before, "the stream has a thread")
+
+    def count_wakeups_after_a_timeout():
+        truncated = stack.enter_context(open_stream(address))
+        truncated.send([(4 * MIB).to_bytes(4), b"x"])
+        assert truncated.has_input(30)
+        return re.search(r"\nvoluntary_ctxt_switches:.*", (thread / "status").read_text())[0]
+
+    assert count_wakeups_after_a_timeout() == count_wakeups_after_a_timeout()
+
+
+def test_stream_without_memory_for_a_read_falls_back(cluster, monkeypatch, caplog):
+    def fail(size):
+        raise MemoryError
+
+    block = os.urandom(MIB)
+    monkeypatch.setattr(jobs, "allocate_buffer", fail)
+    with connect(cluster, is_remote=True) as cache:
+        cache.put_cache(key := make_key(), [block])
+        assert cache.submit_get(key).result().data[0] == block
+    assert "stream" in caplog.text
 
 
 def test_stalled_readers_of_large_frames_share_one_budget(cluster, stack):

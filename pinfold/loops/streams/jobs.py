@@ -137,7 +137,7 @@ class StreamJob(Job):
         try:
             if self.outcome is None:
                 step()
-        except (OSError, PeerError) as error:
+        except (OSError, MemoryError, PeerError) as error:
             if self.host and isinstance(error, TimeoutError) and error.errno is None:
                 raise  # a signal handler's time limit
             ending = Ending.TAMPERED if isinstance(error, BadFrame) else Ending.BROKEN
