@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -20,6 +21,7 @@ from pinfold.client.loop import CallFailed, ConnectionEnded
 from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE, wait_until
 
 pytestmark = pytest.mark.processes
@@ -195,13 +197,43 @@ def test_client_never_reads_a_group_that_it_evicted(
         cluster.resume("n1")
 
 
+class ReleasedWire:
+    """Has only the methods of `LoopWire`."""
+
+    def __init__(self, identity):
+        self._inner = inner = ClientWire(identity)
+        self.send = inner.send
+        self.wake = inner.wake
+        self.close = inner.close
+        self.unreachable = inner.unreachable
+        self.take_problems = inner.take_problems
+
+    def poll(self, timeout_ms):
+        return self._inner.poll(timeout_ms)
+
+
+@pytest.fixture(params=[False, True], ids=["alone", "with a standby"])
+def endpoints(cluster, request):
+    """The cluster's address, and perhaps that of a standby that is down."""
+    with socket.socket() as standby:
+        standby.bind(("127.0.0.1", 0))
+        both = f"{cluster.endpoint},tcp://127.0.0.1:{standby.getsockname()[1]}"
+        yield both if request.param else cluster.endpoint
+
+
+def test_custom_transport_needs_only_the_released_methods(endpoints):
+    with connect(endpoints, make_wire=ReleasedWire) as cache:
+        cache.put_cache(key := make_key("custom"), blocks := make_blocks("custom"))
+        assert list(cache.get_cache(key).data) == list(blocks)
+
+
 def count_mmaps_of_node_memory() -> int:
     """Return how many mappings of node memory this process has."""
     return Path("/proc/self/maps").read_text().count("memfd:pinfold")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
+def test_close_unmaps_node_memory(endpoints: str) -> None:
     """A forked child does not inherit the mapping either.
 
     A leftover mapping would keep a dead node's memory allocated, while the restarted node allocates
@@ -209,7 +241,7 @@ def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
     """
     key = make_key("mapped")
     baseline = count_mmaps_of_node_memory()
-    with connect(cluster.endpoint) as cache:
+    with connect(endpoints) as cache:
         cache.put_cache(key, make_blocks("mapped"), node="n1")
         wait_until(
             lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
