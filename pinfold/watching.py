@@ -69,6 +69,8 @@ class WatchedFile:
                 return  # another write began during the read
             if not text.strip():
                 raise ValueError("the file is empty")
+            if "\0" in text:
+                raise ValueError("the file contains zero bytes, as after a crash during a write")
             change = apply(text)
         except ValueError as error:
             self._is_handled = True

@@ -45,11 +45,18 @@ def check_last_line(text: str, previous: str) -> None:
     Such a line can be valid, with a shorter tenant or port. Some editors never write the last
     line break, so its absence is judged by the `previous` version.
     """
-    last = text.rpartition("\n")[2].rpartition(",")[2].strip()
-    known = [entry.strip() for entry in re.split("[\n,]", previous)]
-    if not previous or text.endswith("\n") or (last and last in known):
+    if not previous or text.endswith("\n"):
         return
-    if previous.endswith("\n") or any(entry.startswith(last) for entry in known):
+    line = text.rpartition("\n")[2].strip()
+    last = line.rpartition(",")[2].strip()
+    known = [entry.strip() for entry in re.split("[\n,]", previous)]
+    if last and last in known:
+        # A cut before a comma also ends with a known entry.
+        whole_lines = [each.strip() for each in previous.split("\n")[:-1]]
+        is_cut = any(each != line and each.startswith(line) for each in whole_lines)
+    else:
+        is_cut = previous.endswith("\n") or any(entry.startswith(last) for entry in known)
+    if is_cut:
         raise ValueError("the last line seems cut off; if it is complete, add a line break")
 
 

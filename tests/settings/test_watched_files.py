@@ -64,6 +64,39 @@ def test_cut_cell_list_is_ignored(tmp_path, settle):
     assert applied == [{"c": ("tcp://127.0.0.1:1",)}]
 
 
+@pytest.mark.parametrize("ending", ["\n", ""])
+def test_allowlist_cut_inside_a_comment_is_ignored(allowed, settle, ending):
+    """The rest of such a file is valid, and would revoke every key."""
+    comments = "# chat, search and batch\n#\n"
+    allowed.file.write_text(comments + allowed.file.read_text().rstrip() + ending)
+    assert len(settle(allowed)) == 3
+    for cut in ("#", "# chat"):
+        allowed.file.write_text(cut)
+        assert settle(allowed) is None, cut
+
+
+def test_cell_list_cut_before_a_comma_is_ignored(tmp_path, settle):
+    first = "a=tcp://127.0.0.1:7400"
+    (file := tmp_path / "cells").write_text(f"{first},b=tcp://127.0.0.1:7500\n")
+    cells = CellFile(file, LOG)
+    applied = []
+    for version, count in [(first, 0), (first + "\n", 1)]:
+        file.write_text(version)
+        settle(lambda: cells.poll(applied.append))
+        assert len(applied) == count
+
+
+@pytest.mark.parametrize("text", ["\0" * 12, "new-pa" + "\0" * 6])
+def test_zero_filled_password_is_ignored(tmp_path, settle, text):
+    """A crash can leave a file at its full size, without some of its data."""
+    (file := tmp_path / "password").write_text("old")
+    credential = CredentialFile(str(file), LOG, is_pem=False)
+    file.write_text(text)
+    settle(credential.refresh)
+    assert credential.text == "old"
+    assert "zero bytes" in credential.watch.problem
+
+
 def test_cut_certificate_is_ignored(tmp_path, settle):
     text = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n" * 2
     (file := tmp_path / "ca").write_text(text)
