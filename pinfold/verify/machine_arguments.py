@@ -6,6 +6,7 @@ The checker supplies none, so it would try only one of the steps that such a tri
 from __future__ import annotations
 
 import ast
+import builtins
 import dis
 import inspect
 import linecache
@@ -139,4 +140,8 @@ def _list_captured_defaults(code: CodeType, file: str) -> set[str]:
 
 
 def _has_variable(expression: ast.expr) -> bool:
-    return any(isinstance(node, ast.Name) and node.id.islower() for node in ast.walk(expression))
+    nodes = list(ast.walk(expression))
+    names = {node.id for node in nodes if isinstance(node, ast.Name) and node.id.islower()}
+    # A call of a built-in, as in `float("inf")`, spells a constant.
+    called = {ast.unparse(node.func) for node in nodes if isinstance(node, ast.Call)}
+    return bool(names - (called & vars(builtins).keys()))

@@ -64,6 +64,8 @@ def test_only_automatic_triggers_are_refused():
         (True, lambda event: event.args[0]),
         (False, lambda amount: amount),
         (False, lambda amount=0: amount),
+        (False, lambda limit=float("inf"): limit),
+        (False, lambda tags=frozenset(): tags),
         (False, lambda **values: values.get("amount")),
     ],
 )
