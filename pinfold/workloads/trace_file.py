@@ -8,6 +8,7 @@ import gzip
 import json
 import lzma
 import os
+import re
 import zlib
 from collections.abc import Callable, Generator
 from contextlib import ExitStack
@@ -73,15 +74,23 @@ def _decode_stream(file: str, stream: BufferedReader, stack: ExitStack) -> TextI
         "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     )
     text = head.decode(encoding, "ignore").lstrip()
-    if text.startswith("[") or (
-        not text.startswith("{") and set(text.partition("\n")[0]) & set(",;\t")
-    ):
+    if _is_array_or_table(text):
         problem = (
             "is not JSON Lines: write one JSON object per line (for a JSON array, `jq -c '.[]'`)"
         )
         has_prompts = any(name in text for name in ("hash", "prompt", '"input"', "messages"))
         raise TraceError(file, 0, problem if has_prompts else NO_PROMPT)
     return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape"))
+
+
+def _is_array_or_table(text: str) -> bool:
+    """Return whether a file's beginning is that of a JSON array or of CSV."""
+    first, _, rest = text.partition("\n")
+    if re.match(r"\[\s*\{", text):
+        return True
+    if text.startswith("{") or rest.lstrip().startswith("{"):
+        return False  # only the first line can be bad, and its error has its number
+    return text.startswith("[") or bool(set(first) & set(",;\t"))
 
 
 def read_lines(

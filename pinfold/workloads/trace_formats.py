@@ -15,21 +15,25 @@ _ALIASES: Final = {
     "output_length": ("output_tokens",),
     "session_id": ("conversation_id", "prompt_cache_key", "user"),
     "prompt": ("prompt_token_ids", "input_ids", "input", "text_input", "text"),
-    "system": ("instructions",),
+    "system": ("instructions", "system_prompt"),
     "tools": ("functions",),
 }
 _ENVELOPES: Final = ("request", "body", "payload", "extra_body")
 """The fields in which logs and batch files nest a request's fields, outermost first."""
 
-_UNSUPPORTED: Final = {
-    **dict.fromkeys(
-        ("wait_for", "dependencies", "tool_wait_ms", "not_before_ms"),
-        "use the original recording, or replace it with a timestamp",
-    ),
+_ORDER_FIELDS: Final = dict.fromkeys(
+    ("wait_for", "dependencies", "tool_wait_ms", "not_before_ms"),
+    "use the original recording, or replace it with a timestamp",
+)
+"""Fields that change the order of requests in a way that is not modeled, with the remedy."""
+
+_PROMPT_FIELDS: Final = {
     **dict.fromkeys(
         (
             "previous_response_id",
             "conversation",
+            "history",
+            "chat_history",
             "truncate_prompt_tokens",
             "chat_template",
             "suffix",
@@ -49,7 +53,7 @@ _UNSUPPORTED: Final = {
         "only text can be counted, so log block hashes",
     ),
 }
-"""Fields that change a request's prompt or order in a way that is not modeled, with the remedy."""
+"""Likewise for a request's prompt. Block hashes already include their effect."""
 
 
 def list_rows(record: Row, line: int) -> list[Row]:
@@ -69,7 +73,8 @@ def _normalize_row(row: Row) -> Row:
         if isinstance(row.get(name), dict):
             row = row | row[name]
     row = {name: value for name, value in row.items() if value is not None}
-    for name, remedy in _UNSUPPORTED.items():
+    unsupported = _ORDER_FIELDS if "hash_ids" in row else _ORDER_FIELDS | _PROMPT_FIELDS
+    for name, remedy in unsupported.items():
         if row.get(name):
             raise BadRecord(f"the field {name} is not supported: {remedy}")
     for name, aliases in _ALIASES.items():

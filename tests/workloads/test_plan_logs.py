@@ -87,7 +87,9 @@ def test_repeated_request_hits_in_each_format(save, query, tmp_path, record):
     assert ("4 characters" in page.read_text()) == (SECRET in str(record))
 
 
-@pytest.mark.parametrize("field", ["model", "cache_salt", "lora_path", "tools", "system"])
+@pytest.mark.parametrize(
+    "field", ["model", "cache_salt", "lora_path", "tools", "system", "system_prompt"]
+)
 def test_field_separates_equal_prompts(save, query, field):
     log = save(*({"messages": CHAT, field: value} for value in "abab"))
     assert query("plan", log)["unbounded_hit_rate"] == 0.5
@@ -102,6 +104,8 @@ def test_field_separates_equal_prompts(save, query, field):
         ({"hash_ids": [1], "block_size": 64}, "block_size"),
         ({"input": TEXT, "previous_response_id": "a"}, "previous_response_id"),
         ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "image_url"),
+        ({"prompt": TEXT, "history": [[TEXT, TEXT]]}, "history"),
+        ({"input": TEXT, "chat_history": CHAT}, "chat_history"),
         ({"messages": [TEXT]}, "messages[0]"),
         (make_dynamo_event([]) | {"request": {}}, "input_sequence_hashes"),
         (TEXT, "JSON object"),
@@ -112,6 +116,20 @@ def test_refusal_names_line_and_field_but_no_text(save, capsys, record, name):
     message = capsys.readouterr().err.partition("log.jsonl:2: ")[2]
     assert name in message
     assert SECRET not in message
+
+
+@pytest.mark.parametrize("field", ["images", "conversation", "history"])
+def test_hashes_already_cover_the_prompts_other_parts(save, query, field):
+    record = {"hash_ids": [1, 2], "input_length": 1024, field: ["a"]}
+    assert query("plan", save(record, record))["unbounded_hit_rate"] == 0.5
+
+
+@pytest.mark.parametrize("first", ['7, 8], "timestamp": 5}', "[INFO] started", "Log, 2 March"])
+def test_bad_first_line_is_reported_with_its_number(tmp_path, capsys, first):
+    path = tmp_path / "log.jsonl"
+    path.write_text(f"{first}\n{json.dumps({'prompt': TEXT})}\n")
+    assert run(["plan", str(path)]) == 2
+    assert "log.jsonl:1: not JSON" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("start", [{}, {"timestamp": 7}])
