@@ -23,7 +23,7 @@ PROBE_MS: Final = 1_000
 RETRY_S: Final = 5.0
 NO_STREAMS: Final = (
     ". It is slow without streams, which need a current node, no proxy, and for encryption "
-    "cryptography 47 or later on both hosts"
+    "cryptography 50 or later on both hosts"
 )
 MOUNT_FOLDER: Final = "mount its node.socket_folder here at the same path"
 
