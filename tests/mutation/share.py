@@ -66,7 +66,7 @@ def compute_wilson_interval(successes: int, trials: int) -> tuple[float, float]:
 
 def format_share(counts: Counter[str]) -> str:
     killed = counts[KILLED]
-    counted = counts[KILLED] + counts[SURVIVED] + counts[UNREACHED]
+    counted = counts.total() - counts[NOT_TRIED]
     text = ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES)
     if not counted:
         return text

@@ -52,8 +52,9 @@ def test_probe_counts_differences_without_side_effects(
     assert (change.function, HITS.pop("key", [None])[0]) == ("clamp", differences)
 
 
-def test_share_counts_unreached_but_not_crashed() -> None:
-    counts = Counter({"killed": 80, "survived": 15, "unreached": 5, "crashed": 70, "set aside": 9})
+def test_share_counts_every_mutant_that_was_tried() -> None:
+    counts = Counter({"killed": 80, "survived": 5, "unreached": 4, "crashed": 8, "set aside": 3})
+    counts["not tried"] = 50
     assert format_share(counts).endswith("80 of 100: 80.0% (95% confidence interval 71% to 87%)")
 
 
