@@ -87,6 +87,8 @@ class _Cache:
         """The runs that contain each chunk, shortest first."""
         self.children: dict[GroupId | None, int] = {}
         self.leaves: list[tuple[Score, int, int, _Run]] = []  # a heap with outdated entries
+        self.held: dict[_Run, None] = {}
+        """The runs of the current request, which cannot be evicted."""
         self.size = self.clock = self.entries = 0
 
     def add_run(self, chunks: Sequence[GroupId], parent: GroupId | None, now: int) -> _Run:
@@ -126,10 +128,15 @@ class _Cache:
             score = self.score(run.stats, END_OF_TIME, self.weights)
             heappush(self.leaves, (score, run.stats.last_touch, run.entry, run))
 
+    def release_held_runs(self) -> None:
+        for run in self.held:
+            self.queue_if_leaf(run)
+        self.held.clear()
+
     def evict_to(self, limit: int) -> None:
         while self.size > limit and self.leaves:
             *_, entry, run = heappop(self.leaves)
-            if entry != run.entry or not self.is_leaf(run):
+            if entry != run.entry or run in self.held or not self.is_leaf(run):
                 continue
             self.size -= len(run.chunks)
             parent = run.stats.parent
@@ -149,7 +156,8 @@ def simulate_prefix_hit_lengths(
 ) -> Iterator[int]:
     """Yield each request's usable prefix length in a cache of `capacity` chunks.
 
-    The cache uses the default watermarks, and stores up to `run` chunks as one group.
+    The cache uses the default watermarks, and stores up to `run` chunks as one group. A request
+    holds its chunks until all are stored, so a long prompt displaces more valuable ones.
     """
     config = DirectoryConfig()
     run = max(1, min(run, capacity // RUNS_IN_MEMORY))
@@ -170,25 +178,25 @@ def simulate_prefix_hit_lengths(
         touches += len(chain)
         clock = cache.clock
         start = 0
-        used = []
+        cache.held = dict.fromkeys(filter(None, found))
         for end, hit in enumerate(found, 1):
             goes_on = end < len(chain)
             if goes_on and found[end] is hit:
                 if hit or (end - start < run and values[end][0] == values[start][0]):
                     continue
             if hit:
-                used.append(cache.hit_run(hit, chain[end - 1], now, branches=goes_on))
+                used = cache.hit_run(hit, chain[end - 1], now, branches=goes_on)
             else:
-                used.append(
-                    cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
-                )
-            stats = used[-1].stats
+                used = cache.add_run(chain[start:end], chain[start - 1] if start else None, now)
+            cache.held[used] = None
+            stats = used.stats
             bonus, count = values[end - 1]
             start = end
             stats.last_touch = touches - end + 1
             stats.last_access_ms = now
             stats.accesses = count
             stats.value = clock + bonus
-        for each in used:
-            cache.queue_if_leaf(each)
+            if cache.size > high:
+                cache.evict_to(low)
+        cache.release_held_runs()
         cache.evict_to(low if cache.size > high else high)

@@ -250,6 +250,19 @@ def test_replay_agrees_with_plan(save, query, block_tokens, flags):
     assert replay["hit_rate"] < plan["unbounded_hit_rate"] - 0.1
 
 
+def test_replay_agrees_with_plan_on_long_prompts(save, query):
+    """A running request holds its chunks, so a long prompt displaces more valuable ones."""
+    popular = [range(start, start + 10) for start in range(0, 80, 10)]
+    prompts = []
+    for start in range(200, 1_400, 200):
+        prompts += [*popular, *popular, range(start, start + 112)]
+    log = save(*({"hash_ids": [*ids], "block_size": 256} for ids in prompts))
+    arguments = [log, "--capacity", "4GiB", "--policy", "adaptive"]
+    planned = query("plan", *arguments)["rows"][0]["hit_rates"]["adaptive"]
+    replay = query("replay", "--embedded", "--no-bytes", "--trace", *arguments)
+    assert replay["hit_rate"] == pytest.approx(planned, abs=0.02)
+
+
 @pytest.mark.traces
 def test_plan_is_near_dynamos_recorded_hit_rate(traces, query):
     recording = traces / "dynamo_request_trace.jsonl.gz"
