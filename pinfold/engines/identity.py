@@ -181,7 +181,10 @@ class Identity:
         if self._file:
             try:
                 file = Path(self._file)
-                return read_text(file).strip(), file.stat().st_ctime_ns
+                revision = read_text(file).strip()
+                if "\0" in revision:  # every version of the weights could get this name
+                    raise ValueError("it contains zero bytes, as after a crash during a write")
+                return revision, file.stat().st_ctime_ns
             except (OSError, ValueError) as error:
                 self._log.warning("pinfold: cannot read revision_file: %s", error)
         return "", 0

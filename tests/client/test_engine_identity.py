@@ -127,6 +127,15 @@ def test_engines_share_no_kv_after_reset_until_revision_is_rewritten(tmp_path):
     assert one.name == other.name
 
 
+@pytest.mark.parametrize("content", [b"", b"\n", bytes(7), b"step\0\0\0", b"step-\xc3"])
+def test_half_written_revision_file_names_no_weights(tmp_path, content):
+    file = tmp_path / "revision"
+    identity = make_model_identity(revision_file=str(file))
+    file.write_bytes(content)
+    identity.reset()
+    assert identity.name[1].startswith("private-")
+
+
 @pytest.mark.parametrize(
     "options", [{"revision": 0}, {"revision_file": 1}, {"revision": "a", "revision_file": "b"}]
 )
