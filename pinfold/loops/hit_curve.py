@@ -87,10 +87,14 @@ class HitCurve:
 
 
 def compute_estimated_hit_rates(*cells: Mapping[str, int]) -> dict[str, float]:
-    """Return the hit rate for each multiple of the capacity that all cells' counters have."""
+    """Return the hit rate for each multiple of the capacity that all cells' counters have.
+
+    A cell without any estimate, such as one that gets no lookups, is left out of all sizes.
+    """
+    names = {factor: f"process.{CHUNKS}{factor}" for factor in FACTORS}
+    cells = tuple([cell for cell in cells if any(name in cell for name in names.values())])
     rates = {}
-    for factor in FACTORS:
-        name = f"process.{CHUNKS}{factor}"
+    for factor, name in names.items():
         if all(name in cell for cell in cells) and (chunks := sum(cell[name] for cell in cells)):
             misses = sum(cell[f"process.{MISSES}{factor}"] for cell in cells)
             rates[factor] = max(0.0, 1 - misses / chunks)
