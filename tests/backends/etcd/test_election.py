@@ -1,8 +1,6 @@
 """Tests of leader election and the shared allowlist on a real etcd, with a virtual clock."""
 
-from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -10,8 +8,8 @@ from pinfold.backends.base import StoreFenced, StoreUnreachable
 from pinfold.backends.metadata import election
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
-from pinfold.processes import standby
-from pinfold.settings.sources import load
+from pinfold.core.directory.state import DirectoryConfig
+from pinfold.processes.yielding import Claims, Tenure
 from pinfold.testing.records import KIT_SCHEMA
 from tests.support.etcd_server import NEEDS_ETCD
 
@@ -33,6 +31,24 @@ def election_candidates_fixture(etcd_server, monkeypatch):
     assert run_election_step(state.a)
     assert not run_election_step(state.b)
     return state
+
+
+def begin_tenure(leases, standbys, reach):
+    """Return a term of the leader `a`, and its directory's state with these node leases."""
+    nodes = {name: SimpleNamespace(address=name) for name in leases}
+    state = SimpleNamespace(node_due=leases, nodes=nodes, links={})
+    members = SimpleNamespace(name="a", lags_ms=standbys, reach=reach)
+    return Tenure(members, Claims(), DirectoryConfig(node_lease_ms=3_000), state, 0), state
+
+
+def count_silent_iterations(tenure, state):
+    """Return the loop iteration in which a leader without messages resigns, or None."""
+    for iteration in range(1, 100):
+        # Each iteration stalls for 60 seconds, but the directory counts it as only one second.
+        reason = tenure.find_reason_to_yield(state, 0, 60_000 * iteration)
+        if reason == "no node or client reaches this directory":
+            return iteration
+    return None
 
 
 def run_election_step(candidate):
@@ -78,8 +94,8 @@ def test_standby_that_reaches_more_nodes_gets_a_bounded_head_start(candidates):
     [("", {}, False), ("b", {"b": set()}, False), ("b", {"b": {"n1"}}, True), ("b", {}, True)],
 )
 def test_idle_leader_stays_unless_a_standby_may_reach_a_node(standbys, reach, expected):
-    directory = Mock(_election=SimpleNamespace(name="a", lags_ms=standbys, reach=reach))
-    assert standby.ElectedDirectory._may_standby_reach_nodes(directory) is expected
+    tenure, state = begin_tenure({}, standbys, reach)
+    assert (count_silent_iterations(tenure, state) is not None) is expected
 
 
 def test_etcd_outage_does_not_change_the_leader(candidates):
@@ -125,46 +141,20 @@ def test_leader_tracks_live_standbys_and_drops_dead_ones(candidates):
     assert candidates.a.lags_ms == {}
 
 
-@pytest.mark.parametrize(("nodes", "standbys", "iterations"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
-def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(
-    monkeypatch, nodes, standbys, iterations
-):
-    loop = Mock(
-        **{
-            "stats.counts": {},
-            "machine.config.node_lease_ms": 3_000,
-            "machine.state.node_due": nodes,
-        }
-    )
-    loop.run_once.side_effect = [None] * 99 + [0]
-    # Each loop iteration stalls for 60 seconds, but the directory counts it as only one second.
-    monkeypatch.setattr(standby, "seconds_since_host_boot", lambda: 60 * loop.run_once.call_count)
-    with suppress(StoreFenced):
-        standby.ElectedDirectory._run_leader_loop(
-            Mock(
-                settings=load({}).settings,
-                _last_iteration_s=0,
-                _election=Mock(lags_ms=standbys),
-                _may_standby_reach_nodes=lambda: standbys,
-                _compare_with_standbys=lambda *_: "",
-                _absent_nodes={},
-            ),
-            loop,
-            Mock(),
-        )
-    assert loop.run_once.call_count == iterations
+@pytest.mark.parametrize(
+    ("leases", "standbys", "iterations"),
+    [({"n1": 5}, "b", 5), ({}, "b", 17), ({"n1": 5}, "", None)],
+)
+def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(leases, standbys, iterations):
+    assert count_silent_iterations(*begin_tenure(leases, standbys, {})) == iterations
 
 
 def test_leader_resigns_if_no_node_ever_arrives():
     def list_decisions(*leases):
-        directory = Mock(_absent_nodes={"n1": 5})
-        loop = Mock()
+        tenure, state = begin_tenure({"n1": 5}, "b", {})
         decisions = []
-        for each in leases:
-            loop.machine.state.node_due = each
-            decisions.append(
-                bool(standby.ElectedDirectory._check_for_absent_nodes(directory, loop))
-            )
+        for inputs, state.node_due in enumerate(leases, 1):
+            decisions.append(bool(tenure.find_reason_to_yield(state, inputs, 0)))
         return decisions
 
     assert list_decisions({"n1": 5}, {}) == [False, True]
