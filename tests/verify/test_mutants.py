@@ -14,8 +14,8 @@ from tests.mutants.edits import ROOT, load_edits
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
 from tests.support.invariant_page import list_what_mutants_break
 
-INVARIANTS_WITHOUT_MUTANT = {"LIN-1", "DET-1", *[f"CALL-{number}" for number in range(1, 7)]}
-"""Tests cover these with faulty histories, repeated runs and faulty connections."""
+INVARIANTS_WITHOUT_MUTANT = {"LIN-1", "DET-1", "QUIET-1", *[f"CALL-{n}" for n in range(1, 7)]}
+"""Tests cover these with faulty histories, repeated runs, and faulty servers and connections."""
 
 
 def read_protocol_rule_names() -> list[str]:
