@@ -62,8 +62,13 @@ def test_hung_store_fails_its_reads_and_delays_no_other():
         with cluster.hang_disk("shared"):
             assert not cache.load_prefix(stored)  # more bytes than a client's read buffers
             assert load(cache, local[:2]) == {Tier.SSD}
-        wait_until(lambda: cache.find_prefix(stored[:2]), "the store is readable")
-        load(cache, stored)
+
+        def load_all():
+            loaded = cache.load_prefix(stored)
+            return len(loaded) == len(stored) and [list(map(bytes, got.data)) for got in loaded]
+
+        # On a busy host, the node may take the store for hung once more.
+        assert wait_until(load_all, "the store is readable") == list(map(make_blocks, stored))
 
 
 @pytest.mark.parametrize("tenant", ["t", "other"], ids=["shared memory", "transport"])
