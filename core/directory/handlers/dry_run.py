@@ -10,8 +10,8 @@ from pinfold.core.commands import Body, Explain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import chunks, creation, pinning
 from pinfold.core.directory.handlers.sessions import find_client_session
-from pinfold.core.directory.policy import placement
-from pinfold.core.directory.records import capacity, migration, replicas, table
+from pinfold.core.directory.policy import placement, redundancy
+from pinfold.core.directory.records import capacity, migration, table
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy, gather_transition_inputs
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.records.transitions import NULL_COPY, Facts
@@ -105,7 +105,7 @@ def _explain_command(ctx: StepContext, body: Body) -> list[str]:
     if group is None:
         return ["there is no record of this group"]
     if isinstance(body, commands.Replicate) and not body.target:
-        body = evolve(body, target=replicas.choose_replica_node(ctx, group))
+        body = evolve(body, target=redundancy.choose_replica_target(ctx, group, body))
     copy = _find_affected_copy(ctx, group, body)
     steps = [
         _format_record(ctx, group),

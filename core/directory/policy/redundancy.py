@@ -97,7 +97,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             f"only {available} nodes can hold a copy: ask for fewer copies, or see `pinfold status`"
         )
         return Refusal("NodeNotReady", detail, check="enough_nodes")
-    target = body.target or _choose_node_for_copy(ctx, group, source)
+    target = body.target or choose_replica_target(ctx, group, body)
     if not target:
         # Drop automatic replicas, so that their nodes can take the requested copies.
         if automatic and lasting and not any(copy.role is RETIRING for copy in copies):
@@ -129,6 +129,14 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
             (target,),
         )
     return response
+
+
+def choose_replica_target(ctx: StepContext, group: Group, body: Replicate) -> NodeName:
+    """Return the node that `handle_replicate` tries if `body` names none, or ""."""
+    readable = [copy for copy in ctx.state.copies[group.id] if is_readable(copy)]
+    if not (body.copies and readable):
+        return replicas.choose_replica_node(ctx, group)
+    return _choose_node_for_copy(ctx, group, min(readable, key=lambda copy: copy.role).node)
 
 
 def _choose_node_for_copy(ctx: StepContext, group: Group, source: NodeName) -> NodeName:

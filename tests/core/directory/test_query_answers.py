@@ -426,6 +426,15 @@ def test_dry_run_explains_a_pin_in_an_unreadable_store() -> None:
     assert "row REMOTE/PIN, check some_copy_readable: no -> Unreadable" in explained.steps
 
 
+def test_dry_run_of_a_promised_copy_checks_the_node_that_it_would_get() -> None:
+    d = StagedDirectory(N1, N2, N3)
+    a = d.add("a", N1)
+    d.add_replica("a", N2)
+    explained = d.send_request(Explain(CLIENT, "q", d.session, commands.Replicate(a, "", copies=3)))
+    assert explained.refusal is None
+    assert [line for line in explained.steps[1:] if not line.endswith(": yes")] == []
+
+
 def test_replica_without_a_target_goes_to_a_node_during_a_spill() -> None:
     d = StagedDirectory(stores=1)
     a = d.add("a")
