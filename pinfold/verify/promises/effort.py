@@ -90,6 +90,8 @@ def check_purge_and_drain_start_at_once(step: Step) -> None:
     for name, node in after.nodes.items():
         if node.draining:
             require(before.nodes.get(name, node).draining, "TIME-1", "a drain does not start")
+    if isinstance(step.event, Tick):
+        return  # it may find a finished move in an inventory, and then continues the drain itself
     for old, new in step.updates:
         if old.group.cause is Cause.DRAIN and (owner := find_owner(new.copies)):
             require(owner.id != old.group.target, "TIME-1", "a drain pauses after a move")
