@@ -174,7 +174,9 @@ def check_put_will_be_notified(step: Step) -> None:
     """WAIT-1: a put that asks for a notification waits for its copy, until its write's deadline."""
     put = step.event
     state = step.after
-    if not put.promise or len(state.waiters) >= step.config.waiters_max:
+    # The put may find the table full, and then end other waits by aborting a write.
+    waiters = max(len(step.before.waiters), len(state.waiters))
+    if not put.promise or waiters >= step.config.waiters_max:
         return
     key = state.sessions[step.session].client, put.promise
     waiter = state.waiters.get(key)
