@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from attrs import define, field
@@ -14,6 +14,7 @@ from pinfold.core.client.loads import list_buffers_by_chunk
 from pinfold.core.client.state import CallRecord, ClientState
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Payload
+from pinfold.gil import PIECE_BYTES
 from pinfold.transport.buffers import copy_blocks
 
 
@@ -67,13 +68,13 @@ class ReadAttempt:
 
         `fill` receives their bytes, unless those have already arrived.
         """
+        checksums: list[int] = []
         try:
-            if (
-                fill_and_compute_checksums(response.checksum, response.data, fill)
-                != response.checksums
-            ):
-                return False
+            for piece in _group_into_pieces(response.data):
+                checksums += fill_and_compute_checksums(response.checksum, piece, fill)
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
+            return False
+        if tuple(checksums) != response.checksums:
             return False
         if not any(self.buffers):
             response.data = tuple(
@@ -81,6 +82,20 @@ class ReadAttempt:
             )
         self.verified.update(zip(map(id, response.data), response.data, strict=True))
         return True
+
+
+def _group_into_pieces(blocks: Payload) -> Iterator[Payload]:
+    """Group small blocks, so that each piece is hashed while the node sends the next.
+
+    A piece ends only at a multiple of `PIECE_BYTES`, because a split encrypted frame costs a copy.
+    """
+    start = 0
+    size = 0
+    for end, block in enumerate(blocks, 1):
+        size += len(block)
+        if size % PIECE_BYTES == 0 or end == len(blocks):
+            yield blocks[start:end]
+            start = end
 
 
 class ReadAttempts:
