@@ -175,14 +175,15 @@ def put_at_rate(endpoint: str, chains: Sequence[Chain], chunks_per_s: float) -> 
 
 
 @contextmanager
-def start_bench(pool: ProcessPoolExecutor, port: int, *, bucket: bool = True) -> Iterator[Bench]:
+def start_bench(port: int, *, bucket: bool = True) -> Iterator[Bench]:
     values = {"node.dram": f"{NODE_CHUNKS * CHUNK_BYTES // MIB}MiB", "node.ssd": "0"}
     if bucket:
         values[f"stores.{STORE}.path"] = f"s3://cache/run{next(NAMES)}"
         values[f"stores.{STORE}.capacity"] = "100GiB"
     cluster = ChaosCluster(ClusterOptions(stores=(), values=values))
     os.environ["AWS_ENDPOINT_URL"] = f"http://{cluster.address('s3', source='nodes', port=port)}"
-    with cluster:
+    # Network faults reach only the processes that start after their cluster.
+    with cluster, ProcessPoolExecutor(READERS + 1, get_process_context()) as pool:
         try:
             yield Bench(cluster, pool)
         finally:
@@ -351,9 +352,8 @@ def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> Se
     with (
         TemporaryDirectory() as folder,
         import_module("tests.support.seaweed").run_seaweed(Path(folder)),
-        ProcessPoolExecutor(READERS + 1, get_process_context()) as pool,
     ):
-        start = partial(start_bench, pool, int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2]))
+        start = partial(start_bench, int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2]))
         for name in names:
             began = time.monotonic()
             rows += (measured := list(MEASUREMENTS[name](start)))
