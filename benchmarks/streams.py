@@ -22,16 +22,20 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from threading import Event, Thread
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any
 
 import pinfold
+from benchmarks.engine_load import read_cpu_us
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import KIB, MIB
 from tests.compatibility.releases import COMMITS, ROOT, extract_release, run_python
 from tests.support.streams import begin_write, connect
 
-ROUNDS = 3
+ROUNDS = 5
+IDLE_S = 0.25
+IDLE_CPU_US = 25_000
+"""A node is idle once it uses less CPU time than this in `IDLE_S`."""
 BATCH_BYTES = 32 * MIB
 WRITE_BYTES = 16 * MIB
 WRITERS = "two writers / one writer"
@@ -62,11 +66,23 @@ class RemoteNodes(LocalCluster):
 def start_cluster(*nodes: str) -> Iterator[LocalCluster]:
     values = {"node.dram": "512MiB", "node.ssd": "0", "node.group": "32MiB"}
     values["directory.node_lease"] = "30s"
+    values["directory.grace"] = "20ms"  # a drain waits for this once, whatever its size
     cluster = RemoteNodes(ClusterOptions(nodes, values=values, keys=True, stores=()))
     with TemporaryDirectory() as cluster.startup_folder:
         Path(cluster.startup_folder, "sitecustomize.py").write_text(WITHOUT_UNIX_SOCKETS)
         with cluster:
+            wait_until_nodes_are_idle(cluster)
             yield cluster
+
+
+def wait_until_nodes_are_idle(cluster: LocalCluster) -> None:
+    """A new node allocates its memory in the background, which would slow the first measurement."""
+    for node in cluster.nodes.values():
+        used_us = IDLE_CPU_US
+        while used_us >= IDLE_CPU_US:
+            before_us = read_cpu_us(node.pid)
+            sleep(IDLE_S)
+            used_us = read_cpu_us(node.pid) - before_us
 
 
 def make_key(blocks: int = 1) -> pinfold.Key:
@@ -122,7 +138,7 @@ def measure_writers() -> dict[str, float]:
     context = multiprocessing.get_context("fork")
     totals = {}
     with start_cluster("n1") as cluster:
-        for count in (1, 1, 2):  # the first lets the node finish allocating its memory
+        for count in (1, 2):
             rates = context.Queue()
             arguments = cluster, context.Barrier(count), rates
             writers = [
