@@ -6,17 +6,43 @@ from collections.abc import Iterator
 from html import escape
 from math import log2
 from pathlib import Path
+from typing import NamedTuple
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "performance.md"
 PLOT = PAGE.with_name("results.svg")
-WIDTH = 900
-HEIGHT = 236
-ROW_HEIGHT = 21
-PIXELS_PER_DOUBLING = 22
+WIDTH = 760
+MARGIN = 18
+ROW_HEIGHT = 26
+AXIS = 470
+"""The position of a ratio of 1, at which all bars start."""
+PIXELS_PER_DOUBLING = 52
 GAIN = "#2563eb"
 LOSS = "#c2410c"
-OTHER = "#64748b"
-Ratios = dict[str, float]
+NOTE = "#475569"
+NOTES = (
+    "Virtual machines with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
+    "First token: vLLM with SmolLM2-135M and 1,030 tokens. Cached tokens: a tiny random model.",
+)
+
+
+class Bar(NamedTuple):
+    """A label, and the cell of the first table from `marker` on that has its ratio."""
+
+    label: str
+    marker: str
+    row: str
+    column: str
+
+
+LOADS = "**Loads relative to the best Redis"
+BARS = (
+    Bar("First token, against recomputing", "| Source of the KV", "pinfold, same host", "Speedup"),
+    Bar("Cached tokens of two engines, against vLLM's offloading", "| Engines", "2", "Ratio"),
+    Bar("Cached tokens of one engine, against the same", "| Engines", "1", "Ratio"),
+    Bar("2 MiB loads on one host, against Redis", LOADS, "Loads alone, same host, keys", "2 MiB"),
+    Bar("2 MiB loads over TCP, against Redis", LOADS, "Loads alone, remote", "2 MiB"),
+    Bar("256 KiB loads over TCP, against Redis", LOADS, "Loads alone, remote", "256 KiB"),
+)
 
 
 def read_table(page: str, marker: str) -> dict[str, dict[str, str]]:
@@ -29,62 +55,42 @@ def read_table(page: str, marker: str) -> dict[str, dict[str, str]]:
     return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
 
 
-def draw_panel(title: str, ratios: Ratios, left: int, top: int, axis: int) -> Iterator[str]:
-    """Draw bars that start at a ratio of 1, which is `axis` pixels from the panel's left edge."""
-    yield f'<g transform="translate({left} {top})"><text font-weight="700">{escape(title)}</text>'
-    for row, (label, ratio) in enumerate(ratios.items(), 1):
-        y = row * ROW_HEIGHT + 3
+def draw_bars(page: str) -> Iterator[str]:
+    for row, bar in enumerate(BARS, 2):
+        ratio = float(read_table(page, bar.marker)[bar.row][bar.column].split()[0])
+        y = row * ROW_HEIGHT + 4
         length = log2(ratio) * PIXELS_PER_DOUBLING
-        color = OTHER if label.startswith("vLLM") else GAIN if ratio >= 1 else LOSS
+        color = GAIN if ratio >= 1 else LOSS
         yield (
-            f'<text y="{y}">{escape(label)}</text>'
-            f'<rect x="{axis + min(0, length):.1f}" y="{y - 11}" width="{abs(length):.1f}" '
-            f'height="13" fill="{color}"/>'
-            f'<text x="{axis + max(0, length) + 5:.1f}" y="{y}" fill="{color}">'
+            f'<text x="{MARGIN}" y="{y}">{escape(bar.label)}</text>'
+            f'<rect x="{AXIS + min(0, length):.1f}" y="{y - 13}" width="{abs(length):.1f}" '
+            f'height="16" fill="{color}"/>'
+            f'<text x="{AXIS + max(0, length) + 6:.1f}" y="{y}" fill="{color}">'
             f"{ratio:.{0 if ratio >= 10 else 2}f}&#215;</text>"
         )
-    yield f'<path d="M{axis} 9v{len(ratios) * ROW_HEIGHT}" stroke="#0f172a"/></g>'
+    yield f'<path d="M{AXIS} {ROW_HEIGHT + 12}v{len(BARS) * ROW_HEIGHT}" stroke="#0f172a"/>'
 
 
-def draw_panels(page: str) -> Iterator[str]:
-    sources = read_table(page, "| Source of the KV")
-    speedups = {name: float(row["Speedup"]) for name, row in sources.items() if name != "No cache"}
-    yield from draw_panel("vLLM's first token, speedup over no cache", speedups, 16, 26, 185)
-    tokens = {
-        f"{count} engine{'s' * (count != '1')}": float(row["Ratio"])
-        for count, row in read_table(page, "| Engines").items()
-    }
-    yield from draw_panel("Cached tokens vs. vLLM's CPU offloading", tokens, 16, 172, 185)
-    throughput = read_table(page, "**Throughput relative to the best Redis")
-    for percent, left in (80, 380), (20, 645):
-        ratios = {
-            f"{path}, {size}": float(ratio)
-            for path in ("Same host", "Remote")
-            for size, ratio in reversed(
-                throughput[f"{percent}% hits, {path.lower()}, keys"].items()
-            )
-        }
-        yield from draw_panel(f"Throughput vs. Redis, {percent}% hits", ratios, left, 26, 175)
+def draw_notes(top: int) -> Iterator[str]:
+    for row, note in enumerate(NOTES):
+        yield f'<text x="{MARGIN}" y="{top + 18 * row}" font-size="12" fill="{NOTE}">{note}</text>'
 
 
 def draw_plot(page: str) -> str:
-    notes = (
-        "Sizes are per chunk. pinfold, with keys, verifies bytes and encrypts TCP;",
-        "Redis does neither. Remote is loopback TCP. Log scale; higher is better.",
-    )
+    notes_top = (len(BARS) + 2) * ROW_HEIGHT + 8
+    height = notes_top + 18 * len(NOTES)
+    title = "pinfold relative to recomputing, vLLM's CPU offloading and Redis"
     start = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
-        'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#0f172a">'
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" role="img" '
+        'font-family="Helvetica, Arial, sans-serif" font-size="14" fill="#0f172a">'
     )
     parts = (
         start,
-        "<title>pinfold relative to no cache, vLLM's offloading and Redis</title>",
-        f'<rect width="{WIDTH}" height="{HEIGHT}" rx="10" fill="#ffffff"/>',
-        *draw_panels(page),
-        *(
-            f'<text x="380" y="{196 + row * ROW_HEIGHT}" fill="{OTHER}">{note}</text>'
-            for row, note in enumerate(notes)
-        ),
+        f"<title>{title}</title>",
+        f'<rect width="{WIDTH}" height="{height}" rx="10" fill="#ffffff"/>',
+        f'<text x="{MARGIN}" y="{ROW_HEIGHT}" font-weight="700">{title}</text>',
+        *draw_bars(page),
+        *draw_notes(notes_top),
         "</svg>\n",
     )
     return "\n".join(parts)

@@ -41,6 +41,10 @@ def test_examples_need_no_horizontal_scrolling():
 def test_plot_shows_the_published_results():
     page, plot = (file.read_text(encoding="utf-8") for file in (readme_plot.PAGE, readme_plot.PLOT))
     assert plot == readme_plot.draw_plot(page), "run `make reference`"
-    against_redis = page.partition("relative to Mooncake")[0]
-    ratios = re.findall(r"\d\.\d\d", " ".join(re.findall(r"hits, .*keys.*", against_redis)))
-    assert sorted(re.findall(r">([\d.]+)&#215;", plot)[-12:]) == sorted(ratios)
+    host, remote = (
+        re.findall(r"(\d\.\d\d) \(", re.search(rf"Loads alone, {path} +\|.*", page)[0])
+        for path in ("same host, keys", "remote")
+    )
+    shown = re.findall(r">([\d.]+)&#215;", plot)
+    assert shown[-3:] == [host[1], remote[1], remote[0]]
+    assert min(map(float, shown)) < 1, "the plot must show a case that pinfold loses"
