@@ -6,6 +6,7 @@ import pytest
 
 from tests.alerts.faults import EXPECTED, FAULTS, OUTAGE, record_fault
 from tests.alerts.replay import list_fired_alerts
+from tests.support.server_warnings import ANY_EVENT
 
 
 def test_every_fault_has_expected_alerts():
@@ -16,6 +17,7 @@ def test_every_fault_has_expected_alerts():
 @pytest.mark.skipif(
     not all(map(shutil.which, ("promtool", "weed"))), reason="needs promtool and SeaweedFS's weed"
 )
+@pytest.mark.server_warns(ANY_EVENT)  # it kills the bucket's server
 def test_bucket_outage_names_the_store_unless_it_is_short(tmp_path):
     samples = record_fault(OUTAGE, tmp_path)
     # Tests that run in parallel can really slow the servers down.
