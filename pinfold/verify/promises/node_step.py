@@ -5,9 +5,8 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any, get_args
 
-from pinfold.core import events, orders, reports, requests
+from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.commands import Spec
-from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy, CopyJob, LocalMove, NodeState, Stage, TierRoom
@@ -28,7 +27,9 @@ class NodeStep:
     - `facts`: what the node reports to the directory.
     """
 
-    def __init__(self, before: NodeState, node: Node, event: Any, ready: Ready, now: int) -> None:
+    def __init__(
+        self, before: NodeState, node: Node, event: Any, ready: effects.Ready, now: int
+    ) -> None:
         self.config = node.config
         self.boot = node.boot
         self.before = before
@@ -96,9 +97,13 @@ class NodeStep:
     @cached_property
     def started_moves(self) -> list[LocalMove]:
         """The new demotions and promotions, without those for a flush or a repair."""
-        moves = self.after.moves.values()
+        # A failed move can end and start again in one step, and then has the same record.
+        cloned = {io.target.copy for io in self.list_io(effects.CloneInstance)}
         return [
-            move for move in moves if move != self.before.moves.get(move.copy) and not move.exempt
+            move
+            for move in self.after.moves.values()
+            if not move.exempt
+            if move != self.before.moves.get(move.copy) or move.copy in cloned
         ]
 
 

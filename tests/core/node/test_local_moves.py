@@ -20,6 +20,7 @@ from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 from pinfold.core.node.state import Stage, TierRoom
 from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.core.reports import CopyLost, Freed, Heartbeat, TierChanged
+from pinfold.verify.promises.node_step import NodeStep
 from tests.support.node_harness import (
     READER,
     NodeHarness,
@@ -545,3 +546,16 @@ def test_removed_tier_loses_its_copies_and_gets_no_new_ones():
     assert world.read(make_copy_id(2)).tier is Tier.SSD
     world.complete_all_io()
     assert world.read(make_copy_id(2)).tier is Tier.SSD
+
+
+def test_rules_see_a_failed_move_that_starts_again_in_the_same_step() -> None:
+    world = make_node_under_pressure(local_moves_max=1, move_retry_ms=1)
+    world.fail_io(world.oldest_operation(CloneInstance), Reason.FAILED)
+    world.tick(1)
+    release = world.oldest_operation(ReleaseInstance)
+    before = world.node.state.copy()
+    released = events.InstanceReleased(release.job, C1)
+    ready = world.node.step(released, world.now)
+    assert world.node.state.moves == before.moves
+    step = NodeStep(before, world.node, released, ready, world.now)
+    assert [move.copy for move in step.started_moves] == [C1]
