@@ -32,6 +32,7 @@ from pinfold.core.client.calls import (
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
 from pinfold.core.directory.state import DirectoryState
+from pinfold.core.client.state import SessionPhase
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
@@ -513,8 +514,8 @@ class Run:
         """Return whether the hold may have ended: by session end, by loss or by another release."""
         if held.releasing or call.incarnation != self.world.boots[call.client]:
             return True
-        process = self.world.members[call.client]
-        return held.hold not in process.machine.state.holds
+        state = self.world.members[call.client].machine.state
+        return held.hold not in state.holds or state.session.phase is SessionPhase.CLOSING
 
     def _on_command_response(self, client: str, body: Any, response: Any) -> None:
         """Check one command's response, and record the holds, moves or purges in it."""
