@@ -198,6 +198,15 @@ class InprocWire:
         for link in (self._get_link(one, other), self._get_link(other, one)):
             link.last_arrival_ms = max(link.last_arrival_ms, until_ms)
 
+    def is_obstructed(self, one: str, other: str) -> bool:
+        """Return whether a partition or `delay_messages` affects either direction of a link."""
+        for direction in ((one, other), (other, one)):
+            link = self._links.get(direction)
+            is_delayed = link and link.last_arrival_ms > self.now_ms + link.faults.delay_ms[1]
+            if is_delayed or direction in self._partitions:
+                return True
+        return False
+
     def heal_partition(self, one: str, other: str) -> None:
         """End the partition between two peers, in both directions."""
         self._partitions.pop((one, other), None)

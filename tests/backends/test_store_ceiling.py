@@ -201,3 +201,20 @@ def test_idle_client_learns_of_lost_holds_at_renewal() -> None:
     outcome = run_plan(make_plan(0, profile="memory", actions=actions))
     assert outcome.verdict == "fine", outcome.what
     assert outcome.faults["holds given up in time"] == 1
+
+
+@pytest.mark.parametrize(
+    "fault", [["pause_other", [1, 6]], ["cut_client", [0, 6]]], ids=["paused", "partitioned"]
+)
+def test_client_that_cannot_renew_is_not_expected_to_learn_of_lost_holds(fault) -> None:
+    """The fault begins before the directory restarts, and outlasts the time for a renewal."""
+    actions = [
+        ["put", [0, 0, 3, 1, 3]],
+        ["wait", [300]],
+        fault,
+        ["crash_directory", [1, 2]],
+        ["wait", [1_500]],
+    ]
+    outcome = run_plan(make_plan(0, profile="memory", actions=actions))
+    assert outcome.verdict == "fine", outcome.what
+    assert "holds given up in time" not in outcome.faults

@@ -116,6 +116,8 @@ def expect_old_holds_dropped(world: World) -> None:
         (process, process.machine.state.session.id)
         for process in world.clients()
         if process.machine.state.holds and world.commit_ms == world.shape.commit_ms
+        # The counters do not show a fault that has already begun.
+        if not process.paused and not world.wire.is_obstructed(process.address, DIRECTORY)
     ]
 
     def check_old_holds_dropped() -> None:
