@@ -1,6 +1,6 @@
 """Failover time under write load, measured on real processes.
 
-    python -m benchmarks.failover [--groups 100000] [--rounds 5] [--write]
+    python -m benchmarks.failover [--groups 100000] [--rounds 5]
 
 The cluster has three etcd members, two directories and two nodes, with authentication on. Most
 groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts
@@ -9,7 +9,6 @@ them. Exits with 1 if a guarantee is violated.
 
 import argparse
 import os
-import re
 import statistics
 import subprocess
 import sys
@@ -27,7 +26,6 @@ from pinfold.processes.probe import NoAnswer
 from pinfold.testing import ChaosCluster
 from pinfold.verify.history.record import Recorder
 
-PAGE = Path(__file__).parents[1] / "docs" / "operations" / "recovery.md"
 BLOCK = bytes(range(256)) * 16
 TIMEOUT_MS = 300_000
 
@@ -355,28 +353,14 @@ def main():
     )
     parser.add_argument("--set", action="append", default=[], metavar="SETTING=VALUE")
     parser.add_argument("--data", type=Path, help="keep data and logs in this new folder")
-    parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
     options = parser.parse_args()
-    lines = ["| Measurement | Result |", "|---|---|"]
+    print("| Measurement | Result |\n|---|---|")
     loads = []
     for name, value in measure_failovers(options):
-        lines.append(f"| {name} | {value} |")
+        print(f"| {name} | {value} |", flush=True)
         loads.append(os.getloadavg()[0])
-        print(lines[-1], flush=True)
     host = f"{os.cpu_count()} cores at a load average of {min(loads):.0f} to {max(loads):.0f}"
-    lines += [
-        "",
-        f"{options.groups:,} groups, {options.rounds} rounds per fault, all processes on {host}.",
-    ]
-    print(lines[-1])
-    if options.write:
-        PAGE.write_text(
-            re.sub(
-                r"(?s)(?<=<!-- failover -->\n).*(?=<!-- end -->)",
-                "\n".join(lines) + "\n",
-                PAGE.read_text(),
-            )
-        )
+    print(f"\n{options.groups:,} groups, {options.rounds} rounds per fault, all on {host}.")
 
 
 if __name__ == "__main__":
