@@ -183,4 +183,4 @@ __all__ = [
     "shared_buffer",
 ]
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"

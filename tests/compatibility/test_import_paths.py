@@ -11,7 +11,7 @@ import pytest
 from pinfold.moved import resolve_moved_module_path
 
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
-ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
+ENGINES = {"lmcache", "sglang", "sglang_hooks", "transformers", "vllm"}
 NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".weight_checksum")
 NEED_TORCH += (".engines.jobs", ".engines.loads", ".engines.paged")
 
