@@ -10,7 +10,7 @@ from typing import Final
 
 from pinfold.loops.client import CallFailed
 
-NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable"})
+NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable", "BreakerOpen"})
 MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})
 WARN_S: Final = 60.0
 """The minimum interval between two warnings of one kind."""
@@ -32,15 +32,14 @@ class Health:
     def note(self, results: Sequence[object]) -> None:
         """Record the results of one batch of calls, and log outages and misconfiguration."""
         failures = {each.refusal.reason: each for each in results if isinstance(each, CallFailed)}
-        responded = any(
-            not isinstance(each, CallFailed) or each.refusal.reason not in NO_RESPONSE
-            for each in results
-        )
+        # A refusal does not end an outage, because the client itself may have produced it.
+        has_success = any(not isinstance(each, CallFailed) for each in results)
+        is_unanswered = bool(failures) and not has_success and failures.keys() <= NO_RESPONSE
         with self._lock:
-            if responded and self._is_down:
+            if has_success and self._is_down:
                 self._is_down = False
                 self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
-            elif results and not responded and not self._is_down:
+            elif is_unanswered and not self._is_down:
                 self._is_down = self._warn_rate_limited(
                     "outage",
                     f"is unreachable; prompts are recomputed unless seen before ({results[0]})",

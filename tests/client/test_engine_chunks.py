@@ -1,12 +1,13 @@
 """The engine-independent part of the adapters. `tests/engines` tests them with the real engines."""
 
 import os
+import socket
 import sys
 from contextlib import ExitStack, closing
 
 import pytest
 
-from pinfold import Key, Layout
+from pinfold import CallFailed, Key, Layout
 from pinfold.core.ids import group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks
 from pinfold.engines.inventory import Entry, Inventory
@@ -139,6 +140,28 @@ def test_outage_logs_one_warning_and_one_recovery(make_engine, cache, monkeypatc
     down, up = [line for line in caplog.messages if "the-endpoint" in line]
     assert "is unreachable" in down
     assert "reachable again" in up
+
+
+def test_open_circuit_breaker_does_not_end_an_outage(caplog):
+    caplog.set_level("INFO", "pinfold.engines")
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        endpoint = f"tcp://127.0.0.1:{closed_port.getsockname()[1]}"
+        with closing(Chunks(endpoint)) as chunks:
+            reasons = []
+            lookup = chunks._cache.locate_chain
+
+            def record_reason(*arguments, **options):
+                try:
+                    return lookup(*arguments, **options)
+                except CallFailed as failed:
+                    reasons.append(failed.refusal.reason)
+                    raise
+
+            chunks._cache.locate_chain = record_reason
+            wait_until(lambda: chunks.find(KEYS, 0) and "BreakerOpen" in reasons, "it opens")
+    (warning,) = [line for line in caplog.messages if f"cluster at {endpoint}" in line]
+    assert "is unreachable" in warning
 
 
 def test_engine_chunk_list_is_bounded_and_reports_dropped_chunks(make_engine, cache, monkeypatch):
