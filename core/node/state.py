@@ -364,6 +364,11 @@ class StorageOp:
     low_priority: bool = False
     """For LOAD, true if another node is fetching the copy, which does not count as an access."""
 
+    @property
+    def reads_shared_store(self) -> bool:
+        """Whether the source is a store's object. Every other clone also guards its source."""
+        return self.kind is OpKind.RELAY or (self.kind is OpKind.CLONE and len(self.guarded) == 1)
+
 
 @define
 class CopyJob:

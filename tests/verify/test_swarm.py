@@ -12,9 +12,11 @@ from attrs import fields, has
 from pinfold.core import commands
 from pinfold.core.client import calls
 from pinfold.core.directory import Directory
+from pinfold.core.effects import Instance
+from pinfold.core.ids import Tier
 from pinfold.verify.history.check import check_history
 from pinfold.verify.simulator import format_failure, simulate, swarm
-from pinfold.verify.simulator.config import ClusterShape, Rng
+from pinfold.verify.simulator.config import STORE, ClusterShape, Rng
 from pinfold.verify.simulator.drawing import OPERATIONS, Draw
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import CLIENTS, SPECS, Run
@@ -135,3 +137,19 @@ def test_release_may_fail_while_the_session_closes() -> None:
     run.world.resume(client)
     run.world.advance(100)
     assert run.answers["Unpin:SessionEnded"] == 1
+
+
+def test_fetch_of_a_deleted_object_logs_no_warning() -> None:
+    """A purge frees a store's object and the copy that is being fetched from it at once."""
+    run = start_run()
+    group = SPECS[5].group
+    run.submit_call(CLIENTS[0], calls.Do(commands.Move(group, STORE, allow_pinned=True)), 1_000)
+    run.world.advance(3_000)
+    (stored,) = run.directory_state.copies[group]
+    assert stored.node == STORE
+    run.world.damaged[stored.id] = None
+    run.world.remote.release(Instance(stored.id, Tier.REMOTE_SSD, (), STORE))
+    run.world.log.excuses.had_fault = False
+    run.submit_call(CLIENTS[0], calls.Do(commands.Move(group, "n1", allow_pinned=True)), 1_000)
+    run.world.advance(500)
+    assert not run.directory_state.copies.get(group)
