@@ -223,6 +223,8 @@ def _has_work(step: Step) -> bool:
     evictions = after.pressure, after.quota_pressure, after.evicting_to_low, after.eviction_blocked
     queues = after.ending, after.chain_checks, after.shared_prefixes, after.prefetches
     is_due = any(due <= step.now for due in after.timed)
+    # An eviction may retire a replica without a grace period, and then free it with its group.
+    is_due |= any(0 < copy.due <= step.now for _, new in step.transitions for copy in new.copies)
     is_draining = any(group.cause is Cause.DRAIN for group in before.groups.values())
     # A put may reuse the record in the same step, after its deletion has asked for the tick.
     has_emptied_record = any(not new.copies for _, new in step.transitions)
