@@ -303,6 +303,10 @@ def _run_call_model(plan: RunPlan) -> Exception | None:
     return None
 
 
+RUNS_PER_BATCH = 100
+"""For each worker."""
+
+
 def run_all(
     plans: Iterable[RunPlan],
     *,
@@ -320,8 +324,10 @@ def run_all(
     outcomes = list[SimulationResult]()
     remaining = iter(plans)
     deadline = monotonic() + seconds
+    # Workers idle at the end of each batch, so batches are long unless the runs may stop early.
+    size = jobs if stop_at_first or seconds < inf else jobs * RUNS_PER_BATCH
     with make_worker_pool(jobs) if jobs > 1 else nullcontext() as pool:
-        while (not outcomes or monotonic() < deadline) and (batch := list(islice(remaining, jobs))):
+        while (not outcomes or monotonic() < deadline) and (batch := list(islice(remaining, size))):
             for outcome in map(run_one, batch) if pool is None else pool.map(run_one, batch):
                 outcomes.append(outcome)
                 if on_result is not None:
