@@ -31,8 +31,8 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
-from pinfold.core.directory.state import DirectoryState
 from pinfold.core.client.state import SessionPhase
+from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
