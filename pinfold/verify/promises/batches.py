@@ -136,4 +136,7 @@ def _replay(step: Step, event: Any) -> list[Step]:
     finally:
         machine.apply_command = apply
     rest = Ready(step.ready.persist[persisted:], step.ready.send[sent:])
-    return [*parts, Step(step.config, state, step.after, None if parts else step.event, "", rest)]
+    parts.append(Step(step.config, state, step.after, None if parts else step.event, "", rest))
+    for part in parts:
+        part.whole = step
+    return parts

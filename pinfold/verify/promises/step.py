@@ -58,6 +58,8 @@ class Step:
     cut_off: tuple[str, ...] = ()
     """The nodes that the caller reports as unreachable."""
     host: str = ""
+    whole: Step | None = None
+    """The step of which this is a part."""
 
     @property
     def kinds(self) -> tuple[type, ...]:
@@ -165,6 +167,8 @@ class Step:
 
     def list_puts(self) -> list[commands.Spec]:
         """Return the specs of the puts that this step brings, and of those that wait for space."""
+        if self.whole:  # the work between two commands may evict for any of them
+            return self.whole.list_puts()
         waiting = [command for each in self.before.deferred.values() for command in each.commands]
         bodies = [getattr(each, "body", each) for each in (self.event, *waiting)]
         items = [item for body in bodies for item in getattr(body, "items", [body])]
