@@ -42,13 +42,18 @@ def check_call(
         check_acceptance(call)
         answer = widen_answer(answer, request, call.request, view.groups)
         check_success(call, answer, view)
-    if isinstance(request, Lookup) and request.chain:
-        model.followers.update(request.groups[1:])
+    record_followers(model, request)
     _record_evictions(call, answer, view)
     record_holds(call, answer, view)
     model.record(call.request, answer)
     model.compare(view, call.request)
     model.touch(_list_used_groups(request, answer))
+
+
+def record_followers(model: Reference, request: object) -> None:
+    """Note the keys that a lookup names after the start of a prompt."""
+    if isinstance(request, Lookup) and request.chain:
+        model.followers.update(request.groups[1:])
 
 
 def check_explanation(

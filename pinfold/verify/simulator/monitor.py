@@ -11,11 +11,12 @@ from pinfold.core.directory.invariants import check_state_never_regresses
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import GROUPS, Ready
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.events import Completion, Tick
+from pinfold.core.events import Completion, ForTenant, Tick
 from pinfold.core.node.invariants import check_fencing_tokens_monotonic, check_node
 from pinfold.core.reports import Inventory
 from pinfold.verify import promises
 from pinfold.verify.reference import Reference
+from pinfold.verify.reference.calls import record_followers
 from pinfold.verify.simulator import checks
 from pinfold.verify.simulator.cluster import Cluster
 from pinfold.verify.simulator.process import SimProcess
@@ -47,6 +48,8 @@ class MonitoredMachine:
         model = self._model if getattr(process.loop, "has_term", False) else None
         if model:
             follow_term(model, machine)
+        elif self._model and type(machine) is Directory:  # it serves queries without a term
+            record_followers(self._model, event.event if type(event) is ForTenant else event)
         before = machine.state.copy()
         ready: Ready = self._machine.step(event, now)
         after = machine.state
