@@ -218,6 +218,8 @@ class Engine:
     def reset(self, kind, update=lambda: None):
         """Reset in a way of `forked.RESETS`, and run `update` where a trainer would."""
         if kind == "pause":
+            # As in `pause_generation`: the core drops its images, so they must be sent again.
+            self.llm.renderer.clear_mm_cache()
             self.core.pause_scheduler()
         elif kind == "sleep":
             self.llm.sleep(1)
