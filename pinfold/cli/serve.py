@@ -22,7 +22,7 @@ from pinfold.cli.common import (
     setting_option,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.processes.serving import ProcessHost, run_server
+from pinfold.processes.serving import ProcessHost, is_reachable_from_other_hosts, run_server
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
 from pinfold.settings import Settings
@@ -229,6 +229,12 @@ def run_up_command(
         endpoint=config.settings.directory.bind if has_explicit_bind else "",
         keys=keys,
     )
+    if is_reachable_from_other_hosts(options.endpoint):
+        log.warning(
+            "the nodes listen on loopback, so loads and stores from other hosts will fail: "
+            "use `pinfold site` for several hosts",
+            bind=options.endpoint,
+        )
     options = evolve(
         options,
         directories=directories,

@@ -3,6 +3,7 @@
 import json
 import shlex
 import subprocess
+from itertools import takewhile
 
 import pytest
 
@@ -41,3 +42,20 @@ def test_printed_engine_arguments_reach_the_cluster(flags, expected, tmp_path, m
                 assert bytes(cache.get_cache(key).data[0]) == b"kv"
         finally:
             up.terminate()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("host", ["127.0.0.1", "10.0.0.1"])
+def test_up_warns_that_other_hosts_cannot_reach_its_nodes(host, tmp_path):
+    set_up = "ip link set lo up && ip address add 10.0.0.1/32 dev lo"
+    if subprocess.run(f"unshare -rn sh -c '{set_up}'", shell=True, check=False).returncode:
+        pytest.skip("needs network namespaces and iproute2")
+    script = f'{set_up} && exec "$0" up --nodes=1 --dram=8MiB --bind=tcp://{host}:7400'
+    command = ["unshare", "-rn", "sh", "-c", script, PINFOLD]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as up:
+        try:
+            log = "".join(takewhile(lambda line: "serving" not in line, up.stderr))
+            assert up.poll() is None, log
+        finally:
+            up.terminate()
+    assert ("pinfold site" in log) == (host != "127.0.0.1")
