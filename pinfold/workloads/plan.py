@@ -87,9 +87,9 @@ class CapacityPlan:
         ]
 
     def _format_saving(self, engines: Engines) -> list[str]:
-        largest = self.rows[-1]
-        capacity = format_rounded_size(largest.capacity_bytes)
-        policy, saved = next(iter(largest.saved_tokens.items()))
+        policy, saved = next(iter(self.rows[-1].saved_tokens.items()))
+        smallest = next(row for row in self.rows if row.saved_tokens[policy] == saved)
+        capacity = format_rounded_size((smallest if saved else self.rows[-1]).capacity_bytes)
         verdict = "no prefill beyond the engines' own caches"
         if saved:
             verdict = (

@@ -230,6 +230,13 @@ def test_prefix_routing_spreads_prompts_and_finds_them(save, query):
     assert plan["engine_hit_tokens"] == 5 * 4096
 
 
+def test_report_leads_with_the_smallest_capacity_that_saves_as_much(save, capsys):
+    flags = ["--engines=1", "--engine-cache=512MiB"]
+    flags += [f"--capacity={size}" for size in ("1GiB", "1TiB", "2TiB")]
+    assert run(["plan", save(*make_sessions(512)), *flags]) == 0
+    assert capsys.readouterr().out.startswith("With 1TiB ")
+
+
 def test_report_leads_with_no_saving_and_shows_progress(save, capsys, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     assert run(["plan", save(*make_sessions(512)), "--engines=1", "--engine-cache=1TiB"]) == 0
