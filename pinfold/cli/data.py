@@ -166,7 +166,8 @@ def run_put_command(cli: CliContext, /, source: BinaryIO, **options: Any) -> Non
 
 def _print_totals(cli: CliContext, results: list[dict[str, Any]]) -> None:
     total = sum(entry["bytes"] for entry in results)
-    cli.print_progress(f"{len(results)} groups, {format_rounded_size(total)}")
+    noun = "group" if len(results) == 1 else "groups"
+    cli.print_progress(f"{len(results)} {noun}, {format_rounded_size(total)}")
     if cli.as_json:
         cli.print_result({"groups": results, "bytes": total})
 
