@@ -214,7 +214,10 @@ def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
     """
     state = ctx.state
     skipped = list[CopyId]()
-    while queue and len(state.moves) < ctx.config.jobs_max and len(skipped) < MOVE_CANDIDATES_MAX:
+    # A move without I/O waits for a reader or a failed release, and may outlast the flush.
+    blocked = len(state.moves.keys() - {op.copy for op in state.ops.values()})
+    moves_max = ctx.config.jobs_max + blocked
+    while queue and len(state.moves) < moves_max and len(skipped) < MOVE_CANDIDATES_MAX:
         copy = state.copies.get(queue.pop())
         if copy is None or copy.condition is not Condition.VERIFIED:
             continue

@@ -25,9 +25,6 @@ def check_copy_that_fits_is_flushed(step: NodeStep) -> None:
     state = step.after
     if state.flush_queue is None or Tier.SSD not in state.slots:
         return
-    # The flush gives up if the only moves left have failed, and so have their releases.
-    if state.moves and not any(op.copy in state.moves for op in state.ops.values()):
-        return
     for copy in state.copies.values():
         if _is_owed(step, copy) and copy.id not in state.flush_queue:
             fits = copy.spec.slots <= _count_free_disk_slots(step)

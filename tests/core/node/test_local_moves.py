@@ -442,6 +442,17 @@ def test_shutdown_flushes_copy_that_is_moving_between_memory_tiers() -> None:
     assert list_memory_only_copies(world.node.state) == []
 
 
+def test_move_that_waits_for_a_reader_does_not_end_the_flush() -> None:
+    world = make_node_under_pressure(jobs_max=1, local_moves_max=1)
+    world.step(requests.Acquire(READER, "g", "process:1/1", C1))
+    world.complete_all_io()
+    assert list(world.node.state.moves) == [C1]
+    world.step(events.EndAsked())
+    world.complete_all_io()
+    assert is_flush_complete(world.node.state)
+    assert list_memory_only_copies(world.node.state) == []
+
+
 def test_copy_locked_in_dram_is_still_flushed_at_shutdown() -> None:
     world = make_node_with_dram_copies(ssd=8)
     world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
