@@ -111,6 +111,8 @@ class SharedAnswers:
         self.shards = shards
         self.lock = Lock()
         self.by_chunk = WeakValueDictionary[tuple[KeyTemplate, bytes], Answer]()
+        self.hashing_s = 0.0
+        """The time that lookups have spent on group IDs, which is no wait for the directory."""
 
     def mark_stored(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
         """Keep the other requests that have missed these chunks from storing them again."""
@@ -152,6 +154,7 @@ class Lookup:
         self._is_first = is_first
         self.started_s = monotonic()
         self._keys_at_start = self._chunks.answered_keys
+        self._hashing_s_at_start = shared.hashing_s
         self._queries: list[_Query] = []
         self.answers: dict[bytes, Answer] = {}
         self.local_tokens = 0
@@ -171,7 +174,8 @@ class Lookup:
             return False
         waited_s = monotonic() - self.started_s
         progress = self._chunks.answered_keys - self._keys_at_start
-        if waited_s < LOOKUP_WAIT_S + progress * KEY_MS / 1_000:
+        hashing_s = self._shared.hashing_s - self._hashing_s_at_start
+        if waited_s < LOOKUP_WAIT_S + hashing_s + progress * KEY_MS / 1_000:
             return True
         self.has_expired = True
         self.result.cancel()
@@ -359,4 +363,8 @@ class Lookup:
                 answer.is_hit = all(routes)
 
     def _make_ids(self, chunks: Iterable[bytes], shard: int) -> list[GroupId]:
-        return [group_id(self.template.make_key(chunk, shard)) for chunk in chunks]
+        started_s = monotonic()
+        ids = [group_id(self.template.make_key(chunk, shard)) for chunk in chunks]
+        with self._shared.lock:
+            self._shared.hashing_s += monotonic() - started_s
+        return ids

@@ -2,10 +2,12 @@
 
 from concurrent.futures import Future
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from pinfold import LocalCache
+from pinfold.core.ids import group_id
 from pinfold.engines import lookups
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
@@ -92,3 +94,21 @@ def test_queued_lookup_expires_only_without_progress(shared, monkeypatch, caplog
     assert queued.result.cancelled()
     assert shared.chunks.take_counts() == {"expired": 8}
     assert "did not finish a lookup in 4.0 s" in caplog.text
+
+
+def test_time_for_hashing_keys_does_not_expire_a_lookup(shared, monkeypatch):
+    """The keys of a very long prompt take seconds on a busy host."""
+    clock = SimpleNamespace(now_s=0.0)
+
+    def hash_slowly(key):
+        clock.now_s += 1
+        return group_id(key)
+
+    monkeypatch.setattr(lookups, "monotonic", lambda: clock.now_s)
+    monkeypatch.setattr(lookups, "group_id", hash_slowly)
+    lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
+    lookup.result = Future()
+    lookup.run()
+    assert lookup.is_pending()
+    clock.now_s += 2
+    assert not lookup.is_pending()
