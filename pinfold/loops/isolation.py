@@ -39,6 +39,7 @@ from pinfold.loops.throttle import SECOND, Throttle
 ONLINE, PREFETCH, MIGRATION, WRITE = range(4)
 DELAY_STEP_MS: Final = 50
 THROTTLE_WAIT_MS: Final = 500
+"""How long a read may wait without a response: half of the default `client.node_attempt`."""
 
 
 def scheduling_delay_ms(traffic: int, limits: TenantLimits) -> int:

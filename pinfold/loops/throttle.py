@@ -64,7 +64,7 @@ class Throttle:
         self.spent: Counter[str] = Counter()
         self.delayed: Counter[str] = Counter()
         self.next_wakeup_ms: int | None = None
-        self._wait_ms = wait_ms
+        self.wait_ms = wait_ms
         self._cost = cost
         self._refuse = refuse
         self._sweep_ms = 0
@@ -140,7 +140,7 @@ class Throttle:
         """Refuse the requests that have waited too long, and remove expired queue positions."""
         cost_ahead = max(0, -bucket.credit)
         for key, (message, arrived_ms, cost) in list(bucket.queue.items()):
-            if message is not None and now - arrived_ms >= self._wait_ms:
+            if message is not None and now - arrived_ms >= self.wait_ms:
                 bucket.queue[key] = None, now, cost
                 self._refuse_throttled(
                     tenant, key[0], message, min(RETRY_AFTER_MS_MAX, cost_ahead // share // 2)

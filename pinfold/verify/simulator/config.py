@@ -23,6 +23,7 @@ from pinfold.transport.inproc import NO_FAULTS, Faults
 DIRECTORY = Peer("directory/0")
 CLUSTER = "sim"
 STORE = NodeName("s1")
+SHORT_NODE_ATTEMPT_MS = 200
 SIBLING_CLIENTS = (Peer("client/b+"), Peer("client/b!"))
 """Sibling clients: additional client processes that use the same session name as `client/b`.
 
@@ -255,7 +256,7 @@ def make_client_config(shape: ClusterShape, client: str, incarnation: int) -> Cl
         flight_bytes_max=64,
         lease_ms=2_000,
         attempt_ms=100,
-        node_attempt_ms=200,
+        node_attempt_ms=SHORT_NODE_ATTEMPT_MS,
         backoff_ms=10,
         backoff_max_ms=200,
         await_slice_ms=300,

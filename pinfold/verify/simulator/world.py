@@ -43,6 +43,7 @@ from pinfold.verify.simulator.cluster import Cluster, Commit
 from pinfold.verify.simulator.config import (
     CLUSTER,
     DIRECTORY,
+    SHORT_NODE_ATTEMPT_MS,
     STORE,
     ClusterShape,
     Rng,
@@ -311,6 +312,8 @@ class World(Cluster):
                 RESCAN_DELAY_MS, partial(self._rescan_copies, disk, unread, found), surely=True
             ),
         )
+        if not self.shape.shipped:  # a client must hear of a delayed read before its timeout
+            process.loop._isolation.throttle.wait_ms = SHORT_NODE_ATTEMPT_MS // 2
         erase_later = partial(self.after, self.shape.work_ms + ERASE_MS, surely=True)
         process.loop._detector.eraser = SimEraser(list(process.tiers.values()), erase_later)
         process.run_iteration(process.loop.start)
