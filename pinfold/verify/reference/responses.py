@@ -115,7 +115,9 @@ def _is_usable(call: Call, key: GroupId) -> bool:
 
 
 def _is_behind_broken_links(call: Call, group: answers.Described) -> bool:
-    loadable = filter(call.model.can_load, list_readable(group))
+    loadable = list(filter(call.model.can_load, list_readable(group)))
+    if any(copy.store and copy.node == call.request.near for copy in loadable):
+        return False  # the caller has asked for the store's copy
     nodes = {copy.node for copy in loadable if not copy.store}
     return bool(nodes) and nodes.issubset(call.cut_off)
 
