@@ -279,7 +279,10 @@ def _is_lone_new_put(step: Step) -> bool:
 def _list_victims(step: Step) -> list[Group]:
     later = step.after.groups
     return [
-        group for group in step.before.groups.values() if later[group.id].reason != group.reason
+        group
+        for group in step.before.groups.values()
+        if later[group.id].reason != group.reason
+        if group.state is not WRITING  # a put with `avoid` aborts its session's write
     ]
 
 
