@@ -48,7 +48,7 @@ class MonitoredMachine:
         model = self._model if getattr(process.loop, "has_term", False) else None
         if model:
             follow_term(model, machine)
-        elif self._model and type(machine) is Directory:  # it serves queries without a term
+        elif self._model:  # a directory without a term still serves queries
             record_followers(self._model, event.event if type(event) is ForTenant else event)
         before = machine.state.copy()
         ready: Ready = self._machine.step(event, now)
