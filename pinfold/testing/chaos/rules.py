@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import time
 from pathlib import Path
+from threading import Lock
 from typing import Final, NamedTuple
 
 ANY: Final = "*"
@@ -45,6 +47,8 @@ class Rules:
             file.truncate(_STAMP_BYTES)
             self._stamp = mmap.mmap(file.fileno(), _STAMP_BYTES)
         self._loaded = _LoadedRules(b"", [], {})
+        # By process ID, because a forked child would inherit a held lock.
+        self._poll_locks: dict[int, Lock] = {}
 
     def publish(self, rules: list[Rule], ports: dict[str, int]) -> None:
         partial = self._file.with_suffix(".part")
@@ -52,8 +56,29 @@ class Rules:
         partial.rename(self._file)
         self._stamp[:] = os.urandom(_STAMP_BYTES)
 
+    @property
+    def version(self) -> bytes:
+        """A value that changes with each `publish`."""
+        return self._stamp[:]
+
+    def wait_for_change(self, version: bytes, timeout_s: float) -> None:
+        """Block until the rules differ from `version`, for at most `timeout_s`.
+
+        Only one thread polls at a time. A slow store blocks a hundred threads of a node, and their
+        polling would itself slow the node down.
+        """
+        deadline = time.monotonic() + timeout_s
+        lock = self._poll_locks.setdefault(os.getpid(), Lock())
+        if not lock.acquire(timeout=timeout_s):
+            return
+        try:
+            while self.version == version and (remaining := deadline - time.monotonic()) > 0:
+                time.sleep(min(remaining, POLL_S))
+        finally:
+            lock.release()
+
     def _load_if_changed(self) -> _LoadedRules:
-        stamp = self._stamp[:]
+        stamp = self.version
         loaded = self._loaded
         if stamp != loaded.stamp:
             try:

@@ -14,7 +14,7 @@ from pinfold.backends.base import StoreFull
 from pinfold.backends.tier import TierRefused
 from pinfold.backends.tiers.files import translate_os_errors
 from pinfold.core.driver import Outcome
-from pinfold.testing.chaos.rules import POLL_S, Rule, Rules
+from pinfold.testing.chaos.rules import Rule, Rules
 
 WRITE_CALLS: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
 DATA_CALLS: Final = (
@@ -40,6 +40,8 @@ METADATA_CALLS: Final = (
     "ftruncate",
     "statvfs",
 )
+RECHECK_S: Final = 5.0
+"""The longest time for which a hung call waits before it reads the rules again."""
 
 
 class StorageFaults:
@@ -96,13 +98,16 @@ class StorageFaults:
 
     def _apply_faults(self, call: str, file: Any) -> None:
         started = time.monotonic()
-        while rules := self._matching_rules(file):
+        while True:
+            version = self._rules.version
+            rules = self._matching_rules(file)
             kinds = {rule.kind for rule in rules}
-            remaining = (
-                started + sum(rule.value for rule in rules if call in DATA_CALLS) - time.monotonic()
-            )
-            if "hang" in kinds or remaining > 0:
-                time.sleep(min(remaining, POLL_S) if remaining > 0 else POLL_S)
+            delay = sum(rule.value for rule in rules if call in DATA_CALLS)
+            remaining = started + delay - time.monotonic()
+            if "hang" in kinds:
+                self._rules.wait_for_change(version, RECHECK_S)
+            elif remaining > 0:
+                self._rules.wait_for_change(version, remaining)
             elif "full" in kinds and call in WRITE_CALLS:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             else:
