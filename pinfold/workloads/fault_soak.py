@@ -60,6 +60,10 @@ GROUP_BLOCKS, BLOCK_BYTES = 4, 20 << 10
 BASELINE_S = 4
 MEASURED_S = 8
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
+BUCKET_CONNECTIONS_IDLE_MAX: Final = 8
+"""By default, a node keeps every connection of a burst to the bucket open for 90 seconds. That
+varies its open files by more than the leak check allows.
+"""
 
 
 class FaultScenario(NamedTuple):
@@ -147,10 +151,16 @@ def parse_fault_kinds(text: str) -> list[str]:
     return list(SCENARIOS if "all" in kinds else dict.fromkeys(kinds))
 
 
+class _SoakCluster(ChaosCluster):
+    def environment(self, name: str = CLIENT) -> dict[str, str]:
+        pool_limit = {"AWS_POOL_MAX_IDLE_PER_HOST": str(BUCKET_CONNECTIONS_IDLE_MAX)}
+        return super().environment(name) | pool_limit
+
+
 class FaultSoak(SoakRun):
     """A soak test that runs each scenario of `kinds` once, then repeats them until time is up."""
 
-    cluster_type = ChaosCluster
+    cluster_type = _SoakCluster
 
     def __init__(
         self,
