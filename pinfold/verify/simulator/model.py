@@ -31,7 +31,7 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
-from pinfold.core.client.state import SessionPhase
+from pinfold.core.client.state import Degradation, SessionPhase
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
@@ -304,16 +304,21 @@ class Run:
     def _describe_call(self, client: str, op: Any, timeout_ms: int) -> PendingCall:
         group: Any = getattr(op, "group", None) or getattr(getattr(op, "spec", None), "group", None)
         floor = self.world.durable.model.mark_history(group) if self.world.durable else 0
-        if (
-            isinstance(op, GetGroup)
-            and not needs_pin(op)
-            and (op.hint is not None or group in self.world.members[client].machine.state.routes)
-        ):
-            floor = 0  # a read through a cached route may return older content
+        if isinstance(op, GetGroup) and self._may_use_cached_route(client, op):
+            floor = 0  # such a read may return older content
         incarnation = self.world.boots[client]
         return PendingCall(
             client, incarnation, op, self.world.now, timeout_ms, floor, self.seen[client]
         )
+
+    def _may_use_cached_route(self, client: str, op: GetGroup) -> bool:
+        machine = self.world.members[client].machine
+        is_cached = op.group in machine.state.routes
+        if not needs_pin(op):
+            return is_cached or op.hint is not None
+        # Without a directory, this mode skips the pin that a move policy needs.
+        is_local_only = machine.config.degradation is Degradation.LOCAL_ONLY
+        return is_cached and is_local_only and not op.keep_pin
 
     def submit_load(self, client: str, op: GetChunks, timeout_ms: int) -> None:
         """Submit a load. Each chunk's result is checked like that of its own get."""
