@@ -22,6 +22,7 @@ NOTE = "#475569"
 NOTES = (
     "Virtual machines with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
     "First token: vLLM with SmolLM2-135M and 1,030 tokens. Cached tokens: a tiny random model.",
+    "The first three bars were measured for release 0.5, and the loads for 0.6.",
 )
 
 

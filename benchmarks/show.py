@@ -12,6 +12,7 @@ from pathlib import Path
 from statistics import median
 from time import strftime
 
+import pinfold
 from benchmarks.measure import Comparison, SectionResult, describe_python
 from pinfold.workloads import plot
 
@@ -80,7 +81,11 @@ def _describe_environment() -> str:
         f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}), load average "
         f"{os.getloadavg()[0]:.1f}"
     )
-    return f"Measured on {strftime('%Y-%m-%d')} at commit `{commit}`: {cores}, {describe_python()}."
+    release = pinfold.__version__.rpartition(".")[0]
+    return (
+        f"Measured on {strftime('%Y-%m-%d')} for release {release}, at commit `{commit}`: "
+        f"{cores}, {describe_python()}."
+    )
 
 
 def _format_guarantees(comparison: Comparison) -> list[str]:
