@@ -14,7 +14,7 @@ from itertools import cycle
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from pinfold.core.answers import Described
 from pinfold.core.client.calls import Do, GetGroup, Op, PutDone, PutGroup
@@ -160,7 +160,9 @@ class OpenLoopLoad(ReplayingClient):
                         TIMEOUT_MS,
                     )
                 if is_scored and step in ("put", "get"):
-                    scored.append(ScoredCall(step, DIRECTORY if step == "put" else node, outcome))
+                    needs = DIRECTORY if step == "put" else node
+                    # The baseline is kept until the end, and must not keep the data of its reads.
+                    scored.append(ScoredCall(step, needs, evolve(outcome, value=None)))
         return scored
 
     def _make_op(self, step: str, node: str) -> Op:
