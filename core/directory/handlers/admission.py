@@ -101,6 +101,9 @@ def _choose_node_and_evict_for_put(
         return placement.NO_NODE
     slots = spec.slots
     tenant = spec.key.tenant
+    quota = quotas.quota_of(ctx.config, tenant, ctx.state.tenants)
+    if quotas.would_fill_quota_alone(ctx.config, quota, slots):
+        return placement.NO_NODE
     predecessor = spec.parent or item.beside
     home = planned.get(predecessor) or placement.find_predecessor_node(ctx, predecessor)
     avoid = (item.avoid, *item.unreachable, *members.list_nodes_too_old_for(ctx.state, spec))
@@ -116,13 +119,11 @@ def _choose_node_and_evict_for_put(
     )
     if node and replaces and not _evict_unloadable_group(ctx, spec.group):
         return placement.NO_NODE
-    if node and (quota := quotas.quota_of(ctx.config, tenant, ctx.state.tenants)):
+    if node and quota:
+        if quotas.exceeds_quota(ctx.state, ctx.config, tenant, 0, 0):
+            return placement.NO_NODE
         booked_slots, records = booked.get(tenant, (0, 0))
-        if (
-            slots * 1000 > quota * ctx.config.high
-            or quotas.exceeds_quota(ctx.state, ctx.config, tenant, 0, 0)
-            or not eviction.evict_for_quota(ctx, tenant, booked_slots + slots, records + 1)
-        ):
+        if not eviction.evict_for_quota(ctx, tenant, booked_slots + slots, records + 1):
             return placement.NO_NODE
         booked[tenant] = booked_slots + slots, records + 1
     if node:

@@ -333,8 +333,7 @@ def check_quota(ctx: StepContext, spec: Spec) -> Refusal | None:
     quota_text = (
         f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes and {records} records"
     )
-    # The group alone exceeds the high watermark, so it would be evicted at once.
-    if spec.slots * 1_000 > quota * ctx.config.high:
+    if quotas.would_fill_quota_alone(ctx.config, quota, spec.slots):
         return Refusal(
             "TooLarge",
             f"{quota_text}, which this group of {spec.slots * SLOT_BYTES} would fill alone",

@@ -57,6 +57,11 @@ def record_limit_of(state: DirectoryState, config: DirectoryConfig, tenant: str)
     return max(1, min(share, 2**60))
 
 
+def would_fill_quota_alone(config: DirectoryConfig, quota: int, slots: int) -> bool:
+    """Return whether a group exceeds a quota's high watermark, and so would be evicted at once."""
+    return quota > 0 and slots * 1_000 > quota * config.high
+
+
 def exceeds_quota(
     state: DirectoryState,
     config: DirectoryConfig,

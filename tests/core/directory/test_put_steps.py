@@ -314,6 +314,15 @@ def test_put_replaces_an_unheld_group_on_a_failing_disk(
     assert (admit(d, waiting("a")), d.get_group("a").reason) == ([node], reason)
 
 
+def test_put_that_exceeds_its_quota_keeps_the_group_on_a_failing_disk() -> None:
+    d = StagedDirectory()
+    d.add("a")
+    d.change_copy("a", 0, tier=Tier.SSD)
+    d.fail(N1, Part.DISK, unreadable=True)
+    d.state.tenants["t"] = TenantLimits("t", quota_bytes=BLOCK)
+    assert (admit(d, waiting("a")), d.get_group("a").reason) == ([ANY], Reason.NONE)
+
+
 def test_queue_is_ordered_drops_duplicates_and_takes_cancellations() -> None:
     d = StagedDirectory()
     first, second, third = [d.next_command(Ref(A.group), sequence=number) for number in (1, 2, 3)]
