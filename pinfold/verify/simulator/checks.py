@@ -9,7 +9,7 @@ from __future__ import annotations
 from pinfold.core.commands import KeepAlive
 from pinfold.core.directory import Directory
 from pinfold.core.directory.invariants import check_all, check_state_never_regresses
-from pinfold.core.directory.state import DURABLE, DirectoryState
+from pinfold.core.directory.state import DURABLE, SELF_KEY, DirectoryState
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.node.invariants import check_node
@@ -18,6 +18,7 @@ from pinfold.core.reports import Heartbeat
 from pinfold.loops.directory import DirectoryLoop
 from pinfold.verify.promises import observe
 from pinfold.verify.reference import Reference
+from pinfold.verify.reference.state import Host
 from pinfold.verify.simulator.cluster import Cluster, Commit
 from pinfold.verify.simulator.config import FOREIGN_COPY, STORE
 from pinfold.verify.simulator.process import SimProcess
@@ -72,10 +73,12 @@ def check_recovered_state(world: Cluster, loaded: DirectoryState) -> Reference:
             )
         state, committed = matches[-1]
         if world.shape.memory:
-            # Node names are written in the background, so the newest may be missing.
+            # Node names are written in the background, so the newest changes may be missing.
             kept = committed.keep_in_memory_metadata()
             for name in state.marks.keys() - loaded.marks:
                 kept.hosts.pop(name, None)
+            for name in sorted(loaded.marks.keys() - {SELF_KEY, STORE}):
+                kept.hosts.setdefault(name, Host(0, 0, (), seen_at=0))
             model.restore(kept, view)
         else:
             # The directory does not commit when only its clock advances.
