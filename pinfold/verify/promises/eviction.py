@@ -106,6 +106,8 @@ def check_eviction_stops_at_low_watermark(step: Step) -> None:
         low = min(step.config.low, SPILL_LOW) if step.config.spill else step.config.low
         low_slots = low * step.find_capacity(step.after, node) // 1000
         staying = count_unfreed_slots(step.after, node)
+        # A stalled client keeps freed slots in use.
+        staying += min(get_link(step.after, node).stalled, step.after.freeing.get(node, 0))
         largest = max(victim.spec.slots for victim in victims)
         was_needed = staying + largest + _count_demanded_slots(step) > low_slots
         require(was_needed, "EVICT-1", "{} evicts down to {} slots", node, staying)
