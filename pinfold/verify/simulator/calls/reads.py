@@ -61,7 +61,9 @@ def _check_route(callers: Callers, client: str, key: Key, route: Route, options:
     callers.preferences.add((client, key, near))
     is_exact = callers.cluster.is_virtual and not callers.model.faults
     if is_new and is_exact and near in callers.model.entries[key].places:
-        require(route.node == near, "CALL-1", f"{name} is served by {route.node}, not {near}")
+        # If a cached route leads to an earlier copy on `near`, the read goes on without that node.
+        is_passed_over = near in [replica.node for replica in route.replicas]
+        require(not is_passed_over, "CALL-1", f"{name} is served by {route.node}, not {near}")
     callers.touch([key])
 
 
