@@ -84,6 +84,8 @@ def release_request(callers: Callers, rng: Rng, client: str) -> None:
 def _list_causes(callers: Callers, key: Key, expected_epoch: int) -> list[str]:
     """Return the reasons for which an eviction or a transfer may be refused."""
     causes = callers.model.list_miss_reasons(key)
+    if causes and callers.model.faults:  # an evicted key may not have been freed yet
+        causes.append("AlreadyEvicting")
     if callers.model.may_be_held(key):
         causes += ["Pinned", "Referenced"]
     if expected_epoch:
