@@ -197,7 +197,7 @@ class Run:
         self.held: dict[str, dict[HoldId, GrantedHold]] = {
             client: {} for client in (*CLIENTS, *SIBLING_CLIENTS)
         }
-        self.released: dict[HoldId, None] = {}
+        self.released: dict[tuple[HoldId, int], None] = {}
         self.moves: dict[str, dict[GroupId, CopyId]] = {client: {} for client in self.held}
         self.first_copies: dict[GroupId, CopyId] = {}
         """The ID of the copy that each group's first put created. These IDs soon become stale."""
@@ -545,9 +545,11 @@ class Run:
                 client, GrantedHold(response.hold, HoldKind.REF, response.group, body.request)
             )
         elif isinstance(response, answers.Released):
-            if response.hold in self.released:
+            # The release of a range names its first hold, even if that had already ended.
+            released = response.hold, getattr(body, "parts", 1)
+            if released in self.released:
                 raise make_violation("HOLD-1", f"{response.hold} has ended twice")
-            self.released[response.hold] = None
+            self.released[released] = None
             for hold in _list_released_holds(body):
                 granted.pop(hold, None)
         elif isinstance(response, answers.RequestReleased):
