@@ -557,3 +557,24 @@ def test_ambiguous_refusal_is_recorded_as_unknown() -> None:
         recorder.on_response((7, 5), answers.Refused(Refusal(reason), 9), 1, 9)
         (op,) = recorder.history().ops
         assert (op.outcome, op.returned is None) == (outcome, outcome == "unknown")
+
+
+@pytest.mark.parametrize(
+    ("releases", "outcomes"),
+    [([(0, 1), (0, 2)], ["ok", "ok"]), ([(0, 2), (1, 1)], ["ok", "refused"])],
+)
+def test_range_release_may_overlap_a_single_one(releases, outcomes) -> None:
+    run = RecordedRun(0, Faults())
+    client = CLIENTS[0]
+    for spec in SPECS:
+        run.submit_call(client, PutGroup(spec, (7, 9)))
+    run.cluster.advance(500)
+    run.submit_call(client, Do(commands.PinPrefix(tuple(spec.group for spec in SPECS))))
+    run.cluster.advance(500)
+    holds = sorted(run.cluster.members[client].driver.machine.state.holds)
+    for index, parts in releases:
+        run.submit_call(client, Do(commands.Unpin(holds[index], parts)))
+    run.cluster.advance(500)
+    history = run.recorder.history(complete=True)
+    assert [op.outcome for op in history.ops if op.op == "unpin"] == outcomes
+    assert check_history(history).status == "ok"

@@ -337,7 +337,7 @@ def _index_holds(history: History) -> HoldIndex:
             holds.release_attempts.setdefault(op.hold, []).append(op)
             if op.outcome == "ok":
                 holds.released_by.setdefault(op.hold, op)
-        elif op.op in ("release_request", "close"):
+        elif op.op in (*RELEASES, "release_request", "close"):
             holds.bulk_releases.setdefault(op.session, []).append(op)
     return holds
 

@@ -206,7 +206,7 @@ def _make_command_ops(client: str, command: commands.Command, timestamp: int) ->
             number=command.sequence,
             item=ordinal if count else ~index,  # an empty prefix pin has no ordinal
             group=_format_group_id(body),
-            hold=str(getattr(body, "hold", "")),
+            hold=_format_released_hold(body),
             request=getattr(body, "request", ""),
             copy=_format_copy_id(getattr(body, "copy", NO_COPY)),
             pinned_too=bool(getattr(body, "allow_pinned", False))
@@ -230,6 +230,11 @@ def _make_query_op(client: str, message: Any, timestamp: int, session: int) -> O
 def _format_group_id(body: Any) -> str:
     group = body.spec.group if isinstance(body, commands.Create) else getattr(body, "group", b"")
     return bytes(group).hex()
+
+
+def _format_released_hold(body: Any) -> str:
+    """Return "" for a range of pins, because its response does not show which of them were live."""
+    return str(getattr(body, "hold", "")) if getattr(body, "parts", 1) == 1 else ""
 
 
 def _format_copy_id(copy: CopyId) -> str:
@@ -345,8 +350,10 @@ def _copy_response_fields_into_operation(op: Op, answer: Any) -> Op:
             "hold": _format_hold_id(answer.hold),
             "effect": True,
         }
-    elif isinstance(answer, answers.Referred | answers.Released):
+    elif isinstance(answer, answers.Referred):
         updates = {"hold": str(answer.hold), "group": bytes(answer.group).hex(), "effect": True}
+    elif isinstance(answer, answers.Released):
+        updates = {"group": bytes(answer.group).hex(), "effect": True}
     elif isinstance(answer, answers.MoveAccepted | answers.MoveCancelled):
         updates = {"copy": _format_copy_id(answer.move), "epoch": answer.epoch, "effect": True}
     elif isinstance(answer, answers.Joined | answers.ReplicaAccepted | answers.ReplicaDropped):
