@@ -64,7 +64,7 @@ from pinfold.core.ids import (
 WAITING_POLICIES: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
 STALE_ROUTE_REASONS: Final = frozenset(
-    {"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"}
+    {"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed", "Fenced"}
 )
 """Reasons for which a node refuses to read one copy, although another copy may be readable."""
 
@@ -350,6 +350,8 @@ def on_stale_route(ctx: StepContext, record: CallRecord, refusal: Refusal) -> No
         finish_call(ctx, record, Failed(refusal, definite=True))
         return
     ctx.count_event("stale_routes")
+    if refusal.reason == "Fenced":  # to a caller, that would mean that it was replaced itself
+        refusal = Refusal("StaleCopy", "another process has replaced the node")
     route = record.route
     if route is not None:
         replica_choice.discard_failed_copy(ctx, route)

@@ -286,6 +286,7 @@ def test_selected_blocks_are_not_compared_with_manifest(blocks) -> None:
         ("NotVerified", "pause", "AttemptsUsed"),
         ("Corrupt", "pause", "AttemptsUsed"),
         ("TierFailed", "pause", "AttemptsUsed"),
+        ("Fenced", "seek", "AttemptsUsed"),
         ("Unreachable", "pause", "Unreachable"),
         ("BreakerOpen", "pause", "BreakerOpen"),
     ],
@@ -301,6 +302,12 @@ def test_failed_read_uses_an_attempt(reason, step, last_reason) -> None:
     complete(ctx, record, Refusal(reason))
     assert list_replies(ctx) == [failed(last_reason)]
     assert last_reason == reason or "tried 2 routes" in list_replies(ctx)[0].refusal.detail
+
+
+def test_route_to_a_replaced_node_is_stale() -> None:
+    ctx = make_context()
+    complete(ctx, start(ctx, ReadRoute(ROUTE)), Refusal("Fenced"))
+    assert list_replies(ctx) == [failed("StaleCopy")]
 
 
 def test_failed_copy_is_replaced_by_replica_without_using_attempt() -> None:

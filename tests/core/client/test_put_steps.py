@@ -327,6 +327,8 @@ def test_put_restarts_in_next_session_unless_streamed(op, restarts) -> None:
         ("Unreachable", False, True),
         ("BreakerOpen", False, True),
         ("TierFailed", False, True),
+        ("Fenced", False, False),
+        ("Fenced", True, True),
         ("StaleCopy", True, True),
         ("StaleCopy", False, False),
         ("Freeing", False, False),
