@@ -209,7 +209,11 @@ class World(Cluster):
                 self.counts.increment("commits slow")
             self.after(took_ms, lambda: task.run() if self.is_alive(process) else None)
 
-        return SimCeiling(store, self.on_commit, schedule_task) if self.shape.memory else store
+        def on_commit() -> int:
+            # A deposed directory still commits in memory, but that is not the cluster's state.
+            return 0 if process is self.deposed else self.on_commit()
+
+        return SimCeiling(store, on_commit, schedule_task) if self.shape.memory else store
 
     def _on_directory_exit(self, process: SimProcess, error: Exception) -> None:
         """Remove a directory that cannot continue, and schedule a restart as a supervisor would.
