@@ -504,5 +504,6 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
         ctx.persist.append((effects.NODES, node.name, changed))
         state.futile_visits.clear()
         state.drain_after.pop(node.name, None)
+        state.drain_refusals.clear()
         ctx.request_tick(ctx.now)
     return DrainAccepted(node.name, len(state.copies_at.get(node.name, {})), ctx.revision)

@@ -99,6 +99,7 @@ def _find_drain_targets(
     """
     slots = group.spec.slots
     too_old = members.list_nodes_too_old_for(ctx.state, group.spec)
+    unsuitable = too_old + ctx.state.drain_refusals.get(group.id, ())
     stores = capacity.stores_with_capacity(ctx, node, slots)
     working = [
         store for store in stores if not health.is_store_failing(ctx.state, node.name, store)
@@ -107,13 +108,13 @@ def _find_drain_targets(
         ctx,
         slots,
         home=home,
-        avoid=too_old + health.list_nodes_unable_to_reach_source(ctx.state, node.name),
+        avoid=unsuitable + health.list_nodes_unable_to_reach_source(ctx.state, node.name),
         evicting=True,
     )
     return (
         (target, working)
         if target or working
-        else (placement.choose_node(ctx, slots, home=home, avoid=too_old, evicting=True), stores)
+        else (placement.choose_node(ctx, slots, home=home, avoid=unsuitable, evicting=True), stores)
     )
 
 

@@ -30,6 +30,7 @@ from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.recovery import adoption, rollback, scans
 from pinfold.core.directory.state import (
     Copy,
+    DirectoryState,
     Group,
     InventoryComparison,
     Node,
@@ -38,7 +39,17 @@ from pinfold.core.directory.state import (
 )
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import FREEING, INCOMING, NO_COPY, WRITING, CopyId, NodeName, Reason, Tier
+from pinfold.core.ids import (
+    FREEING,
+    INCOMING,
+    NO_COPY,
+    WRITING,
+    Cause,
+    CopyId,
+    NodeName,
+    Reason,
+    Tier,
+)
 from pinfold.core.reports import (
     Condition,
     CopyDone,
@@ -61,6 +72,8 @@ BATCHES_PER_STEP: Final = 8
 """How many batches of `housekeeping_items` copies one step may compare with an inventory. The step
 ends sooner if it finds many differences.
 """
+DRAIN_RETRIES: Final = 4
+"""How many of a group's moves must have failed before a drain gives up on a full target."""
 
 
 def on_report(ctx: StepContext, event: Report) -> None:
@@ -160,6 +173,8 @@ def _on_transfer_ended(
         state.unreadable_stores.pop(copy.node if copy.store else store, None)
         return migration.on_copy_transfer_completed(ctx, group, copy, fact.manifest)
     refusal = migration.abort_incoming_copy(ctx, group, copy.id, fact.reason)
+    if refusal is None and fact.reason is Reason.NO_SPACE:
+        _note_refused_drain(state, group, copy)
     if refusal is None and source is not None and store and fact.reason is Reason.FAILED:
         expire_unreadable_copy(
             ctx, state.groups[group.id], source, state.unreadable_stores.setdefault(store, ctx.now)
@@ -169,6 +184,17 @@ def _on_transfer_ended(
         if group.epoch <= copy.id.revision:
             migration.on_copy_gone(ctx, state.groups[group.id], source, Reason.LOST)
     return refusal
+
+
+def _note_refused_drain(state: DirectoryState, group: Group, target: Copy) -> None:
+    """Make a drain pass over a node that has no space for a group, although it has free slots.
+
+    For example, a node that is dedicated to a tenant has only its SSD for other tenants.
+    """
+    is_drained = group.cause is Cause.DRAIN and group.target == target.id and not target.store
+    if is_drained and group.failures >= DRAIN_RETRIES:
+        refusals = state.drain_refusals.get(group.id, ())
+        state.drain_refusals[group.id] = (*refusals, target.node)
 
 
 def expire_unreadable_copy(ctx: StepContext, group: Group, owner: Copy, since: int) -> None:

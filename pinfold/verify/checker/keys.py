@@ -55,7 +55,8 @@ ABSTRACTIONS: Final[dict[type, dict[str, View | None]]] = {
             (
                 *("sessions", "answers", "session_leases", "node_leases", "marks", "restored"),
                 *("purges", "tenants", "numbers", "clean_scans", "pressure", "quota_pressure"),
-                *("prefetches", "futile_visits", "drain_after", "transfer_windows"),
+                *("prefetches", "futile_visits", "drain_after", "drain_refusals"),
+                "transfer_windows",
             ),
             _ignore_order,
         ),

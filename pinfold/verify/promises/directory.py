@@ -14,9 +14,10 @@ from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.effects import Ready
 from pinfold.core.events import ForTenant, Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Peer, SessionId
+from pinfold.core.ids import CopyId, Peer, Reason, SessionId
 from pinfold.core.runs import split_routes_by_chunk
 from pinfold.verify.promises.batches import split_at_commands
+from pinfold.verify.promises.facts import iter_valid_facts
 from pinfold.verify.promises.membership import is_acceptable
 from pinfold.verify.promises.queries import check_view
 from pinfold.verify.promises.records import SpaceRequest
@@ -184,6 +185,9 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
 def _tell_model_about_node(step: Step, model: Reference) -> None:
     """Pass on what an operator knows: that a node has started, its release, and that it stops."""
     event = step.event
+    for fact, target in iter_valid_facts(step, reports.CopyFailed):
+        if fact.reason is Reason.NO_SPACE:
+            model.note_refused_copy(target.node)
     if step.list_sent(orders.Registered):
         model.start_node(event, step.now)
     elif type(event) is reports.Inventory and event.node in model.hosts:

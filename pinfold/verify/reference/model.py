@@ -99,6 +99,11 @@ class Reference(ModelState):
         """Note that a stopping node has asked for space, which justifies evictions there."""
         self.update_host(node, is_flushing=True)
 
+    def note_refused_copy(self, node: NodeName) -> None:
+        """Note that a node had no space for a copy, which may justify a drain's evictions."""
+        if node in self.hosts and any(host.is_draining for host in self.hosts.values()):
+            self.update_host(node, has_refused_drain=True)
+
     def tick(self) -> None:
         """Note that the directory has run its background work."""
         self.refused_slots = 0

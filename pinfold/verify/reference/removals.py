@@ -98,7 +98,8 @@ def _is_superseded(model: ModelState, old: Described, view: View) -> bool:
 
 def _may_drain_evict(model: ModelState, old: Described, view: View) -> bool:
     is_drained = any(model.is_draining(copy.node) for copy in old.copies)
-    return is_drained and not find_spare_node(model, old, view)
+    full = tuple([name for name, host in model.hosts.items() if host.has_refused_drain])
+    return is_drained and not find_spare_node(model, old, view, avoid=full)
 
 
 def _is_expired(model: ModelState, old: Described, now: int) -> bool:

@@ -82,6 +82,8 @@ class Host(NamedTuple):
     has_runs: bool = False
     """Whether its release can store runs."""
     is_flushing: bool = False
+    has_refused_drain: bool = False
+    """Whether it has reported no space for a copy during a drain."""
 
 
 class AwaitedCopy(NamedTuple):

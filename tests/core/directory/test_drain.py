@@ -10,7 +10,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, DrainAccepted, Refused, Told
-from pinfold.core.ids import NodeName, Role, State
+from pinfold.core.ids import NO_COPY, NodeName, Reason, Role, State
 from pinfold.loops.stats import DirectoryStats
 from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness, group_id_of
 
@@ -44,6 +44,37 @@ def test_drain_moves_all_groups_including_pinned_ones(world: DirectoryHarness) -
         if isinstance(reply.message, Told) and reply.message.token == "w"
     ]
     assert [answer.outcome for answer in responses if isinstance(answer, Awaited)] == ["drained"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "failing", "outcome"),
+    [
+        (Reason.NO_SPACE, (N2,), N3),
+        (Reason.NO_SPACE, (N3,), N2),
+        (Reason.NO_SPACE, (N2, N3), "evicted"),
+        (Reason.FAILED, (N2, N3), "retrying"),
+    ],
+)
+def test_drain_passes_over_nodes_that_keep_reporting_no_space(reason, failing, outcome) -> None:
+    world = DirectoryHarness(N1, N2, N3, backoff_ms_max=400)
+    world.put("A")
+    for node in failing:  # so that the other node is the worse choice
+        world.put(f"on the other than {node}", node=N3 if node == N2 else N2)
+    world.execute(commands.Drain(N1))
+    for _ in range(20):
+        world.advance(500)
+        group = world.get_group("A")
+        if group.state is State.EVICTING:
+            assert (outcome, group.reason) == ("evicted", Reason.DRAINED)
+            return
+        if group.target != NO_COPY:
+            target = world.get_copy(group.target).node
+            if target not in failing:
+                assert target == outcome
+                return
+            world.report_copy_failed(group.target, reason)
+            world.report_freed(group.target)
+    assert outcome == "retrying"
 
 
 def test_drain_limits_concurrent_moves() -> None:
