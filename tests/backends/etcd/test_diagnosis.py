@@ -104,6 +104,7 @@ def test_etcd_outage_shows_in_status_readiness_and_metrics(capfd):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("etcdutl"), reason="needs etcd 3.5: run fetch_newer")
+@pytest.mark.server_warns("commits keep failing", "fatal error")
 @pytest.mark.parametrize("directories", [1, 2])
 def test_idle_directories_refuse_a_bumped_snapshot_until_restore(tmp_path, capfd, directories):
     with EtcdServer(tmp_path) as server:
