@@ -77,8 +77,9 @@ def check_recovered_state(world: Cluster, loaded: DirectoryState) -> Reference:
             kept = committed.keep_in_memory_metadata()
             for name in state.marks.keys() - loaded.marks:
                 kept.hosts.pop(name, None)
+            known_only_by_name = Host(group_slots=0, copies_max=0, stores=(), seen_at=0)
             for name in sorted(loaded.marks.keys() - {SELF_KEY, STORE}):
-                kept.hosts.setdefault(name, Host(0, 0, (), seen_at=0))
+                kept.hosts.setdefault(name, known_only_by_name)
             model.restore(kept, view)
         else:
             # The directory does not commit when only its clock advances.
