@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Final
+from typing import ClassVar, Final
 
 from attrs import define, field
 
@@ -23,6 +23,8 @@ class StepContext:
 
     `now` is directory time in ms. `persist`, `send` and `reply` become the step's `Ready`.
     """
+
+    is_dry_run: ClassVar[bool] = False
 
     state: DirectoryState
     config: DirectoryConfig

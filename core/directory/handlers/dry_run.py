@@ -42,8 +42,11 @@ class _WouldSucceed(Exception):
 class _DryRunContext(StepContext):
     """A step context that stops the step before its first change.
 
-    Every check has run by then, because a refused event changes nothing (REFUSE-1).
+    Every check has run by then, because a refused event changes nothing (REFUSE-1). A
+    refusal that also frees space for the retry must leave that out if `is_dry_run` is set.
     """
+
+    is_dry_run = True
 
     def next_revision(self, changes: int = 1) -> int:
         raise _WouldSucceed

@@ -100,7 +100,8 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
     target = body.target or choose_replica_target(ctx, group, body)
     if not target:
         # Drop automatic replicas, so that their nodes can take the requested copies.
-        if automatic and lasting and not any(copy.role is RETIRING for copy in copies):
+        is_retiring = any(copy.role is RETIRING for copy in copies)
+        if automatic and lasting and not is_retiring and not ctx.is_dry_run:
             for copy in sorted(automatic, key=lambda copy: copy.id in state.pinned)[
                 : body.copies - len(lasting)
             ]:

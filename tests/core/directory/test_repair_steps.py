@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from pinfold.core.answers import ReplicaAccepted
-from pinfold.core.commands import Evict, Replicate
+from pinfold.core.commands import Evict, Explain, Replicate
+from pinfold.core.directory.handlers import dry_run
+from pinfold.core.directory.machine import apply_command
 from pinfold.core.directory.policy import draining, redundancy
 from pinfold.core.directory.policy.redundancy import Repair
 from pinfold.core.directory.records import replicas
@@ -23,7 +25,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.reports import Part
 from tests.support.bare_directory import NOW
-from tests.support.directory_harness import N1, N2, N3, STORE
+from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE
 from tests.support.staged_directory import N4, StagedDirectory, summarize
 
 ANY = NodeName("")
@@ -100,6 +102,18 @@ def test_unpinned_automatic_replica_yields_its_node() -> None:
     for _ in range(2):
         assert summarize(replicate(d, 2)) == ("NoSpace", "has_room", 20)
         assert d.nodes_of("a", RETIRING) == [N3]
+
+
+def test_dry_run_reports_the_refusal_that_drops_an_automatic_replica() -> None:
+    d = StagedDirectory(N1, N2)
+    a = d.add("a")
+    accepted: Any = replicas.begin_replication(d.context(), Replicate(a, N2), 1)
+    d.report_copy_done(accepted.copy)
+    query = Explain(CLIENT, "q", d.session, Replicate(a, ANY, copies=2))
+    explained = dry_run.handle_explain(d.context(), query, apply_command)
+    assert d.nodes_of("a", REPLICA) == [N2]
+    assert explained.refusal is not None
+    assert explained.refusal == replicate(d, 2)
 
 
 def test_refused_copies_of_a_batch_add_up_their_evictions() -> None:
