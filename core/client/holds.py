@@ -113,12 +113,12 @@ def apply_command_response(
         elif isinstance(answer, answers.RequestReleased) and answer.request:
             # `ReleaseRequest` releases the holds that earlier commands took under this (non-empty)
             # request ID. Holds inherited from a previous session count as earlier, because their
-            # session ID is lower.
+            # session ID is lower. Of its own batch, only the earlier items are recorded so far.
             current = (ctx.state.session.id, pending.sequence)
             ended = [
                 hold_id
                 for hold_id, held in holds.items()
-                if held.request == answer.request and hold_id[:2] < current
+                if held.request == answer.request and hold_id[:2] <= current
             ]
             forget_already_ended_holds(ctx, tuple(ended))
             for earlier in [

@@ -135,7 +135,7 @@ def test_release_request_ends_only_earlier_holds_of_that_request(request_id) -> 
     add_command(ctx, ("", PIN), released=("q",))
     pending = add_command(ctx, ("", commands.ReleaseRequest(request_id)))
     add_command(ctx, ("", PIN))
-    ids = (HoldId(6, 9, 0), HOLD, HoldId(7, 2, 0), HoldId(7, 3, 0))
+    ids = (HoldId(6, 9, 0), HOLD, HoldId(7, 3, 0), HoldId(7, 3, 1))
     ended, kept = (ids[:2], ids[2:]) if request_id else ((), ids)
     records = [
         add_call(ctx, PUT, str(id_), hold=add_hold(ctx, id_, request=request_id)) for id_ in ids
@@ -147,6 +147,20 @@ def test_release_request_ends_only_earlier_holds_of_that_request(request_id) -> 
     assert [record.hold for record in records] == [*[None for _ in ended], *kept]
     released = [each.released for each in ctx.state.numbers.values()]
     assert released == [("q", "r") if request_id else ("q",), (), ()]
+
+
+def test_release_request_in_a_batch_ends_the_holds_of_earlier_items() -> None:
+    ctx = make_context()
+    ref = commands.Ref(GROUP, request="r")
+    before = HoldId(SESSION, 1, 0)
+    after = HoldId(SESSION, 1, 2)
+    answer = batch_answer(
+        answers.Referred(GROUP, before, 6),
+        answers.RequestReleased("r", 1, 6),
+        answers.Referred(GROUP, after, 6),
+    )
+    apply_response(ctx, Batch((ref, commands.ReleaseRequest("r"), ref)), answer)
+    assert list(ctx.state.holds) == [after]
 
 
 def test_grants_to_ended_call_are_undone() -> None:
