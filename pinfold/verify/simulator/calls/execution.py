@@ -64,9 +64,13 @@ def check_runs_keep_as_much(with_runs: CallModel, without: CallModel) -> None:
     excused = with_runs.excused | without.excused
     for key, single in without.entries.items():
         if single.places and key not in excused:
-            places = with_runs.entries[key].places
-            problem = f"{format_key(key)} has {len(places)} copies, but {single.copies} with run=1"
-            require(STORE in places or len(places) >= single.copies, "CALL-6", problem)
+            entry = with_runs.entries[key]
+            places = entry.places
+            # Of two concurrent puts with different bytes either may win, and the other promises
+            # nothing.
+            copies = single.copies if entry.values == single.values else 1
+            problem = f"{format_key(key)} has {len(places)} copies, but {copies} with run=1"
+            require(STORE in places or len(places) >= copies, "CALL-6", problem)
 
 
 def check_execution(seed: int) -> None:
