@@ -226,9 +226,11 @@ def _adopt_content(model: ModelState, entry: Entry, group: Described, view: View
 def _find_write(model: ModelState, group: Described) -> int:
     """Return when a group's content was last put, by the history or else by its copies' IDs."""
     history = model.history.get(group.spec.group, ())
-    if writes := [each.write for each in history if each.content == group.manifest]:
-        return max(writes)
-    return max(copy.copy.content_revision for copy in list_readable(group))
+    copies = [copy.copy for copy in list_readable(group)]
+    writes = [each.write for each in history if each.content == group.manifest]
+    if writes:
+        return max(writes + [copy.revision for copy in copies if copy in model.put_copies])
+    return max(copy.content_revision for copy in copies)
 
 
 def _offer_run(model: ModelState, run: Described) -> None:

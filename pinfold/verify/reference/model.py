@@ -117,6 +117,7 @@ class Reference(ModelState):
         match answer:
             case answers.Created():
                 self.entries[answer.group] = Entry(write=answer.copy.revision)
+                self.put_copies |= {answer.copy}
                 self.stop_awaiting_group(answer.group)
             case answers.ReplicaAccepted(enough=True):
                 promised = self.view.groups[answer.group]

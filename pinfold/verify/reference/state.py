@@ -118,6 +118,8 @@ class ModelState:
     entries: dict[GroupId, Entry] = Factory(dict[GroupId, Entry])
     history: dict[GroupId, tuple[Version, ...]] = Factory(dict[GroupId, tuple[Version, ...]])
     """Each key's successive contents, including the times in which it had none."""
+    put_copies: frozenset[CopyId] = frozenset()
+    """The copies that puts were given. The history omits those whose seal was never recorded."""
     purges: dict[str, Purge] = Factory(dict[str, Purge])
     hosts: dict[NodeName, Host] = Factory(dict[NodeName, Host])
     limits: dict[str, TenantLimits] = Factory(dict[str, TenantLimits])
