@@ -76,8 +76,26 @@ def refuse_drop_replica(call: Call, drop: commands.DropReplica, group: Described
 def refuse_replicate(call: Call, request: commands.Replicate, group: Described) -> Causes:
     """REFUSE-2: a new replica needs a source, a node to go to, and space in its tenant's quota."""
     yield from refuse_without_content(call, group)
-    if not call.starts_replica():
-        return
+    if call.starts_replica():
+        yield from _refuse_new_replica(call, request, group)
+    elif not call.has_enough_copies() and _has_stuck_replica(call, group):
+        # The directory may start another replica, instead of making the caller wait for this one.
+        for cause in _refuse_new_replica(call, request, group):
+            yield may(cause.reason)
+
+
+def _has_stuck_replica(call: Call, group: Described) -> bool:
+    """Return whether a copy in flight goes to a node that cannot reach some peer or store."""
+    targets = [copy.node for copy in group.copies if copy.role is INCOMING]
+    return any(
+        symptom.subject
+        for node in call.view.list_nodes()
+        if node.node in targets
+        for symptom in node.symptoms
+    )
+
+
+def _refuse_new_replica(call: Call, request: commands.Replicate, group: Described) -> Causes:
     if call.view.is_store(request.target):
         yield must("BadRequest")
     yield from refuse_over_quota(call, group.spec)
