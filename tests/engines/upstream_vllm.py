@@ -53,8 +53,8 @@ class TierUnderUpstreamTests(PinfoldTier):
         self.file_mapper = ChunkFileMapper(root_dir)
         self._standalone = False  # upstream tests call drain_jobs() to wait, not to reset
 
-    def _store_and_announce(self, keys: list[Any], chunks: list[Any], template: Any) -> list[bool]:
-        stored = super()._store_and_announce(keys, chunks, template)
+    def _store_and_announce(self, keys: list[Any], *others: Any) -> list[bool]:
+        stored = super()._store_and_announce(keys, *others)
         for key, is_there in zip(keys, stored, strict=True):
             if is_there:
                 Path(self.file_mapper.get_file_name(key)).touch()
