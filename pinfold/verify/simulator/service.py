@@ -119,12 +119,13 @@ def _check_repairs_and_drain(run: Run) -> None:
     """Check that promised copies return, and that a drain ends and preserves them (REPL-1)."""
 
     def list_short_groups(run: Run) -> list[str]:
-        view = run.world.model.view
-        nodes = sum(not line.draining and not line.store for line in view.status.nodes)
+        model = run.world.model
+        nodes = [line.node for line in model.view.list_nodes() if not line.draining]
         return [
             f"{group.spec.key.prefix} lacks a copy"
-            for group in run.world.model.list_short_groups(view)
-            if group.state is State.LOCAL and len(list_readable(group)) < nodes
+            for group in model.list_short_groups(model.view)
+            if group.state is State.LOCAL
+            and len(list_readable(group)) < sum(model.can_store(node, group.spec) for node in nodes)
         ]
 
     advance_until(run, "promised copies return", list_short_groups, "REPL-1")
