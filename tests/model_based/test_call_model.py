@@ -21,7 +21,7 @@ from pinfold.verify.simulator.calls.execution import (
     draw_script,
     start_callers,
 )
-from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault
+from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault, Value
 from pinfold.verify.simulator.calls.prompts import NODES, draw_key
 from pinfold.verify.simulator.config import Rng
 from tests.support.awaiting import AwaitingConnection
@@ -139,6 +139,18 @@ def test_comparison_reports_what_runs_lose(places):
     with_runs.entries[key] = Entry(places=places)
     without = CallModel(())
     without.entries[key] = Entry(places=("n1", "n2"), copies=2)
+    with pytest.raises(InvariantViolation, match="CALL-6"):
+        check_runs_keep_as_much(with_runs, without)
+
+
+def test_comparison_requires_the_key_even_if_another_put_has_won():
+    key = draw_key(Rng(0))
+    without = CallModel(())
+    without.entries[key] = Entry({Value((b"a",), "")}, places=("n1", "n2"), copies=2)
+    with_runs = CallModel(())
+    with_runs.entries[key] = Entry({Value((b"b",), "")}, places=("n1",))
+    check_runs_keep_as_much(with_runs, without)
+    with_runs.entries[key] = Entry()
     with pytest.raises(InvariantViolation, match="CALL-6"):
         check_runs_keep_as_much(with_runs, without)
 

@@ -62,7 +62,11 @@ class Reference(ModelState):
 
     @property
     def key(self) -> tuple[object, ...]:
-        """A value that is equal for two models of one cluster state only if they check alike."""
+        """A value that is equal for two models of one cluster state only if they check alike.
+
+        It omits `put_copies`, which would keep states apart by writes that have left no trace. So
+        a search dates an adopted copy by the first path on which it reaches the state.
+        """
         purges = [
             (name, each.last, each.has_begun, each.is_pending, sorted(each.reached or ()))
             for name, each in sorted(self.purges.items())
