@@ -38,6 +38,8 @@ from pinfold.transport.resolver import DnsLookup, Resolver
 from pinfold.transport.sockets import Dealer
 
 GREETING_MS: Final = 750
+_FLUSH_POLL_MS: Final = 2
+"""No event reports that a TCP peer has acknowledged the last byte."""
 
 
 class Dialer(Reactor):
@@ -108,7 +110,7 @@ class Dialer(Reactor):
             self._inbox.clear()
             # Clear these flags, or `_run_once` would return at once and this loop would spin.
             self._has_events = self._woken = False
-            self._run_once(until_ms)
+            self._run_once(min(until_ms, monotonic_ms() + _FLUSH_POLL_MS))
         unsent = self._close_post_queue()
         self.on_welcome = None
         for link, _ in list(self._links.values()):
@@ -177,7 +179,10 @@ class Dialer(Reactor):
 
     def _has_unsent_messages(self) -> bool:
         """Return whether any queued message could still be sent."""
-        return any(link.outbox.messages for link, _ in self._links.values())
+        return any(
+            link.outbox.messages or (link.direct is not None and not link.direct.is_flushed)
+            for link, _ in self._links.values()
+        )
 
     def _list_outboxes(self) -> list[tuple[str, Outbox]]:
         return [(link.endpoint, link.outbox) for link, _ in self._links.values()]

@@ -20,9 +20,12 @@ A server can also share memory, read-only, with processes on its host (`Pipe.sha
 
 from __future__ import annotations
 
+import fcntl
 import mmap
 import os
 import socket
+import sys
+import termios
 from contextlib import suppress
 from typing import Any, Final
 
@@ -154,10 +157,15 @@ def is_host_unresponsive(sock: socket.socket) -> bool:
     return max(retransmits, probes) >= _RETRANSMITS_MAX
 
 
+def count_unsent_bytes(sock: socket.socket) -> int:
+    """Return the size of the kernel's send queue, which for TCP includes unacknowledged bytes."""
+    return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+
+
 class Pipe:
     """A direct socket connection, with an interface like that of the sockets in `sockets.py`.
 
-    `is_closed` is true once the connection has failed or either end has closed it.
+    `is_closed` is true once this end has closed the connection, or has read up to its end.
     """
 
     def __init__(self, sock: socket.socket, frame_bytes_max: int) -> None:
@@ -198,6 +206,16 @@ class Pipe:
         return bool(self._unsent_parts)
 
     @property
+    def is_flushed(self) -> bool:
+        """Whether closing the socket would lose no sent byte.
+
+        TCP discards its send queue if any input is unread at the close, or arrives after it.
+        """
+        if self.is_closed:
+            return True
+        return not self.is_full and not (self.is_tcp and count_unsent_bytes(self.socket))
+
+    @property
     def is_unresponsive(self) -> bool:
         return self.is_tcp and not self.is_connecting and is_host_unresponsive(self.socket)
 
@@ -226,7 +244,7 @@ class Pipe:
         except BlockingIOError:
             return False
         except OSError:
-            self.is_closed = True
+            self._shut_down()
             return True
         if sent < _LENGTH_BYTES + len(frame):
             drop_leading_bytes(parts, sent)
@@ -253,7 +271,7 @@ class Pipe:
             except BlockingIOError:
                 return False
             except OSError:
-                self.is_closed = True
+                self._shut_down()
                 self._unsent_parts = []
                 self.unsent = 0
             else:
@@ -261,6 +279,11 @@ class Pipe:
                 self.is_connecting = False
                 self.unsent -= sent
         return True
+
+    def _shut_down(self) -> None:
+        """End a connection whose send has failed. The peer's last frames can still be read."""
+        with suppress(OSError):  # it has already ended
+            self.socket.shutdown(socket.SHUT_RDWR)
 
     def receive(self) -> list[memoryview] | None:
         """Return the next frame as a one-item list, or None if no complete frame has arrived."""

@@ -235,7 +235,13 @@ class Listener(Dialer):
         return bool(self._backlog)
 
     def _has_unsent_messages(self) -> bool:
-        return bool(self._backlog) or super()._has_unsent_messages()
+        if self._backlog or super()._has_unsent_messages():
+            return True
+        return any(
+            inbound.outbox.messages or not inbound.direct.is_flushed
+            for inbound in self._inbound.list_links()
+            if inbound.direct is not None
+        )
 
     def _list_outboxes(self) -> list[tuple[str, Outbox]]:
         return super()._list_outboxes() + [

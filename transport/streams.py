@@ -19,13 +19,10 @@ while a request waits.
 
 from __future__ import annotations
 
-import fcntl
 import hmac
 import os
 import select
 import socket
-import sys
-import termios
 from contextlib import suppress
 from math import inf
 from threading import Lock
@@ -206,9 +203,6 @@ class Stream(Channel):
             count = copy_to_slab(self.slab, [memoryview(each) for each in views], offset)
         self.active_s = monotonic()
         return count
-
-    def count_unsent_bytes(self) -> int:
-        return int.from_bytes(fcntl.ioctl(self.socket, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
     def is_reusable(self) -> bool:
         return not self.has_input() and self.encrypted_bytes < KEY_BYTES_MAX

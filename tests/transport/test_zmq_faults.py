@@ -39,6 +39,7 @@ from tests.support.zmq_harness import (
     make_message_count_condition,
     make_node_stat_request,
     poll_until,
+    send_and_flush,
     server_fixture,  # noqa: F401
     transport_factory_fixture,  # noqa: F401
 )
@@ -418,6 +419,38 @@ def test_close_flushes_queued_messages(server: ServerWire) -> None:
     thread.join()
     assert [message.token for _, message in received] == ["1", "2"]
     assert unsent == [0]
+
+
+@pytest.mark.parametrize("wires", ["near", "far"], indirect=True)
+@pytest.mark.parametrize("closer", [ClientWire, ServerWire])
+def test_close_flushes_to_a_peer_that_is_still_sending(wires, closer):
+    """Input for a closed socket resets the connection, which discards the kernel's buffers."""
+    limits = attrs.evolve(LONG_TIMEOUTS, linger_ms=5_000)
+    server = wires(ServerWire, limits=limits)
+    client = wires(ClientWire, "client/a", limits=limits)
+    client.send(server.address, make_node_stat_request())
+    poll_until(client, server, until=make_message_count_condition(1))
+    # A client gives up a link, with its unread input, once ZeroMQ reports the server's end.
+    client._process_connection_events = lambda _, dealer: dealer.take_state_changes()
+    ends = [(client, server.address), (server, "client/a")]
+    (sender, receiver_name), (receiver, sender_name) = ends[:: 1 if closer is ClientWire else -1]
+    received = []
+
+    def send_and_receive():
+        for _ in range(2):  # over TCP, only the second write after a close fails
+            send_and_flush(receiver, sender_name, make_guard_released_response(0))
+        received.extend(message.token for _, message in receiver.poll(2))
+
+    # The receiver runs only while the sender waits, so it is always behind.
+    wait = sender._selector.run_once
+    sender._selector.run_once = lambda wait_ms: send_and_receive() or wait(min(wait_ms, 1))
+    sender.send(receiver_name, make_blocks(1, *[bytes(MIB)] * 8))
+    sender.send(receiver_name, make_guard_released_response(2))
+    assert sender.close() == 0
+    deadline = time.monotonic() + WAIT_S
+    while len(received) < 2 and time.monotonic() < deadline:
+        send_and_receive()
+    assert received == ["1", "2"]
 
 
 @pytest.mark.parametrize("kind", [ClientWire, ServerWire])

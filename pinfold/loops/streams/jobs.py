@@ -20,7 +20,7 @@ from pinfold.loops.streams.transfers import Ending, IdleStream, Job, JobState, T
 from pinfold.transport.base import LIMITS, MIB, BadBytes
 from pinfold.transport.buffers import allocate_buffer
 from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, split_into_pieces
-from pinfold.transport.direct import drop_leading_bytes, is_host_unresponsive
+from pinfold.transport.direct import count_unsent_bytes, drop_leading_bytes, is_host_unresponsive
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.frames import FramePool
 from pinfold.transport.streams import (
@@ -163,7 +163,7 @@ class StreamJob(Job):
         if is_host_unresponsive(stream.socket):
             raise ConnectionError("its packets are not acknowledged")
         self._stalled_s = monotonic()
-        unsent_bytes = stream.count_unsent_bytes()
+        unsent_bytes = count_unsent_bytes(stream.socket)
         if unsent_bytes < self._unsent_bytes:  # a slow link is draining the kernel's buffer
             stream.active_s = self._stalled_s
         self._unsent_bytes = unsent_bytes
