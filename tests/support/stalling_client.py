@@ -8,7 +8,6 @@ import ctypes
 import os
 import signal
 import sys
-from itertools import count
 
 import pinfold
 from pinfold.client import shared_memory
@@ -22,6 +21,7 @@ STORED = b"original"
 FILLER = b"new-data"
 WRITE_BYTES = 8 * MIB
 READ_BYTES = 32 * MIB
+PUT_ATTEMPTS = 10
 
 
 def make_key(model, name="stalled"):
@@ -29,22 +29,30 @@ def make_key(model, name="stalled"):
 
 
 def stop_before_call(owner, name, number):
+    """Return a list that grows with each call."""
     function = getattr(owner, name)
-    calls = count(1)
+    calls = []
 
     def call(*args):
-        if next(calls) == number:
+        calls.append(name)
+        if len(calls) == number:
             signal.raise_signal(signal.SIGSTOP)
         return function(*args)
 
     setattr(owner, name, call)
+    return calls
 
 
 def put(cache, key, is_local):
     if is_local:
         jobs.SLAB_PIECE_BYTES = MIB
-    stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
-    cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
+    copies = stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
+    for _ in range(PUT_ATTEMPTS):
+        cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
+        if copies:
+            return
+        # On a busy host, the node can learn of the reservation too late to offer its slots.
+        cache.await_purged(cache.purge("a", key.model).purge)
 
 
 def get(cache, key, is_local):
