@@ -12,7 +12,7 @@ CLIENT = """
 import sys, pinfold, tests.support
 tests.support.__path__ = [sys.argv[2]]
 from tests.support.partial_hits import load, store_run
-from tests.support.processes import wait_until
+from tests.support.processes import read_counters, wait_until
 with pinfold.connect(sys.argv[1], timeout_ms=30_000) as cache:
     for location in ("ssd", "shared"):
         keys = store_run(cache, location)
@@ -32,5 +32,5 @@ def test_parts_of_runs_load(old, part):
     with MixedCluster(options, str(old), {part}) as cluster:
         tree = old if part == "client" else ROOT
         run_python(tree, "-c", CLIENT, cluster.endpoint, ROOT / "tests/support")
-        for counters in cluster.figures().values():
-            assert not counters.get("process.dropped")
+        for process in "directory", "node/n1":
+            assert not read_counters(cluster, process).get("process.dropped")

@@ -11,7 +11,7 @@ from pinfold.core.ids import group_id
 from pinfold.loops.hit_curve import FACTORS, HitCurve, compute_estimated_hit_rates
 from pinfold.metrics import METRICS
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import make_cli_runner
+from tests.support.processes import make_cli_runner, read_counters
 
 
 def make_keys(names, shard=0):
@@ -80,7 +80,7 @@ def test_status_and_metrics_follow_live_traffic_in_runs_and_shards(capfd):
                 )
             cache.release_request("pinned")
         exact = compute_exact_rates(chains, cache.status().nodes[0].capacity / 8)
-        counters = cluster.figures()["directory"]
+        counters = read_counters(cluster, "directory")
         cli = make_cli_runner(capfd)
         status = cli("--endpoints", cluster.endpoint, "status", "--json").data
         assert status["estimated_hit_rates"] == pytest.approx(exact, abs=0.02)

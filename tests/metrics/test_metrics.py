@@ -548,7 +548,9 @@ def test_killed_node_shows_in_health_checks_and_metrics(
         assert http_get(f"{endpoint.url}/livez") == (503, "node/n2 is not responding\n")
         assert 'pinfold_up{process="node/n2"} 0.0' in http_get(f"{endpoint.url}/metrics")[1]
         expect_metrics_to_increase(cluster, lambda: None, "node_lapses_total")
-        assert metric_value("failing", dict(cluster.figures()["directory"] or {})) == 1
+        assert (
+            metric_value("failing", read_counters_of_running_processes(cluster)["directory"]) == 1
+        )
         cluster.restart("n2")
         cluster.wait_ready()
         wait_until(lambda: http_get(f"{endpoint.url}/readyz") == (200, "ok\n"), "n2 is ready")

@@ -17,7 +17,7 @@ from pinfold.loops.streams.jobs import StreamJob
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import LONG_LEASE
+from tests.support.processes import LONG_LEASE, read_counters
 from tests.support.zmq_harness import WAIT_S, poll_until
 
 
@@ -49,7 +49,7 @@ def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
     with connect(cluster) as cache:
         before = dict(cache.stat(cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
         cache.put_cache(make_key("shared"), [buffer])
-        assert cluster.figures()["node/n1"]["wire.bytes_received"] - before < MIB // 8
+        assert read_counters(cluster)["wire.bytes_received"] - before < MIB // 8
         changed = calls.make_put_request(make_key("changed"), [buffer]).op
         buffer[7] ^= 1
         with pytest.raises(pinfold.CallFailed, match="ManifestMismatch"):

@@ -10,7 +10,7 @@ from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.testing.chaos.resources import RESOURCES
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import LONG_LEASE
+from tests.support.processes import LONG_LEASE, read_counters
 
 VALUES = {
     "node.dram": "256MiB",
@@ -49,7 +49,7 @@ def test_servers_keep_their_data_and_recover(resource):
             assert cache.get_cache(memory).data[0] == make_block(memory)
         assert not cluster.ended()
         fresh = cluster.connect("fresh", timeout_ms=30_000)
-        before = cluster.figures()["node/n1"]
+        before = read_counters(cluster)
         assert before["process.disk_errors"] == 0
         assert before["process.resource_errors"] or resource == "memory"  # which refuses earlier
         fresh.put_cache(new, [make_block(new)])
@@ -58,7 +58,7 @@ def test_servers_keep_their_data_and_recover(resource):
         assert fresh.await_purged(purge).outcome == "purged"
         sent = "process.streams.sent_bytes"
         cluster.wait_until(
-            lambda: fresh.get_cache(new) and cluster.figures()["node/n1"][sent] > before[sent]
+            lambda: fresh.get_cache(new) and read_counters(cluster)[sent] > before[sent]
         )
 
 

@@ -95,6 +95,11 @@ def wait_until(condition: Callable[[], Any], description: str, wait_s: float = W
         time.sleep(0.05)
 
 
+def read_counters(cluster, process="node/n1"):
+    """Return a running process's counters. `figures` alone gives up on a loaded host."""
+    return wait_until(lambda: cluster.figures()[process], f"{process} responds")
+
+
 def prepend_folder_to_absolute_paths(folder: Path, text: str) -> str:
     """Return `text` with `folder` prepended to each absolute path.
 
