@@ -13,6 +13,7 @@ from tests.support import stalling_client
 from tests.support.processes import LONG_LEASE
 from tests.support.slabs import read_slab
 from tests.support.stalling_client import FILLER, READ_BYTES, STORED, WRITE_BYTES, WRITTEN, make_key
+from tests.support.streams import DirectWriteCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("path", ["local", "encrypted"])]
 both_ends = pytest.mark.parametrize("end", ["resume", "kill"])
@@ -20,11 +21,15 @@ NUMBERS = count()
 BLOCK = FILLER * (MIB // 2)
 
 
+class Cluster(DirectWriteCluster, ChaosCluster):
+    pass
+
+
 @pytest.fixture(scope="module")
 def cluster():
     values = {"node.dram": "64MiB", "node.ssd": "0", "node.group": "32MiB", "node.tenant": "a"}
     values["directory.node_lease"] = LONG_LEASE
-    with ChaosCluster(ClusterOptions(("n1",), values=values, keys=True, stores=())) as running:
+    with Cluster(ClusterOptions(("n1",), values=values, keys=True, stores=())) as running:
         keys.make_key(running.keys_folder, "client:a")
         yield running
 

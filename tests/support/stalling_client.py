@@ -8,6 +8,7 @@ import ctypes
 import os
 import signal
 import sys
+from itertools import count
 
 import pinfold
 from pinfold.client import shared_memory
@@ -21,7 +22,6 @@ STORED = b"original"
 FILLER = b"new-data"
 WRITE_BYTES = 8 * MIB
 READ_BYTES = 32 * MIB
-PUT_ATTEMPTS = 10
 
 
 def make_key(model, name="stalled"):
@@ -29,30 +29,22 @@ def make_key(model, name="stalled"):
 
 
 def stop_before_call(owner, name, number):
-    """Return a list that grows with each call."""
     function = getattr(owner, name)
-    calls = []
+    calls = count(1)
 
     def call(*args):
-        calls.append(name)
-        if len(calls) == number:
+        if next(calls) == number:
             signal.raise_signal(signal.SIGSTOP)
         return function(*args)
 
     setattr(owner, name, call)
-    return calls
 
 
 def put(cache, key, is_local):
     if is_local:
         jobs.SLAB_PIECE_BYTES = MIB
-    copies = stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
-    for _ in range(PUT_ATTEMPTS):
-        cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
-        if copies:
-            return
-        # On a busy host, the node can learn of the reservation too late to offer its slots.
-        cache.await_purged(cache.purge("a", key.model).purge)
+    stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
+    cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
 
 
 def get(cache, key, is_local):

@@ -1,6 +1,7 @@
 """Streams to a real node that a test drives step by step, or whose bytes it changes in transit."""
 
 import socket
+import sys
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from threading import Thread
@@ -17,9 +18,24 @@ from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, connect_stream
-from tests.support.processes import LONG_LEASE
+from tests.support.processes import LONG_LEASE, read_counters
 
 NUMBERS = count()
+PATIENT_NODE = """
+from pinfold.cli import main
+from pinfold.loops.flow_control import SLOT_WAIT_MS
+SLOT_WAIT_MS["copy_known"] = 5_000
+raise SystemExit(main())
+"""
+
+
+class DirectWriteCluster(LocalCluster):
+    """Its nodes wait for a write's reservation even on a loaded host, instead of using a buffer."""
+
+    def _build_base_command(self, member):
+        if member.name not in self.nodes:
+            return super()._build_base_command(member)
+        return [sys.executable, "-P", "-c", PATIENT_NODE]
 
 
 def make_key(blocks=1, model="m", tenant="a"):
@@ -27,7 +43,7 @@ def make_key(blocks=1, model="m", tenant="a"):
 
 
 def read_metric(cluster, name, *labels):
-    counters = cluster.figures()["node/n1"]
+    counters = read_counters(cluster)
     (metric,) = [each for each in METRICS if each.name == f"pinfold_{name}"]
     return counters[dict(metric.list_series(counters))[labels]]
 
@@ -36,7 +52,7 @@ def start_cluster(stack, nodes=("n1",), ssd="0"):
     values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
     values["directory.node_lease"] = LONG_LEASE
     options = ClusterOptions(nodes, values=values, keys=True, stores=())
-    started = stack.enter_context(LocalCluster(options))
+    started = stack.enter_context(DirectWriteCluster(options))
     for role in ("client:a", "client:b"):
         keys.make_key(started.keys_folder, role)
     return started
