@@ -6,13 +6,14 @@ from pinfold.processes.cluster import ClusterOptions
 from tests.compatibility.mixed import MixedCluster
 from tests.compatibility.releases import ROOT, for_releases_since, run_python
 from tests.support import partial_hits
+from tests.support.processes import read_counters
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CLIENT = """
 import sys, pinfold, tests.support
 tests.support.__path__ = [sys.argv[2]]
 from tests.support.partial_hits import load, store_run
-from tests.support.processes import read_counters, wait_until
+from tests.support.processes import wait_until
 with pinfold.connect(sys.argv[1], timeout_ms=30_000) as cache:
     for location in ("ssd", "shared"):
         keys = store_run(cache, location)

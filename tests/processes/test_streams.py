@@ -24,6 +24,7 @@ from pinfold.transport.streams import Batch, Done, Handshake, Response, connect_
 from tests.support.processes import wait_until
 from tests.support.slabs import read_slab
 from tests.support.streams import (
+    WAIT_FOR_STALLED_WRITERS,
     Wiretap,
     begin_write,
     connect,
@@ -275,7 +276,7 @@ def test_encrypting_node_takes_no_plain_messages_on_its_stream_port(cluster):
 
 
 def test_streams_are_bounded_and_idle_ones_give_way(stack):
-    cluster = start_cluster(stack)
+    cluster = start_cluster(stack, node_setup=WAIT_FOR_STALLED_WRITERS)
     cache = stack.enter_context(connect(cluster))
     block = os.urandom(MIB)
     idle = stack.enter_context(open_stream(find_address(cluster, cache)))

@@ -21,21 +21,25 @@ from pinfold.transport.streams import Batch, Grant, connect_stream
 from tests.support.processes import LONG_LEASE, read_counters
 
 NUMBERS = count()
-PATIENT_NODE = """
-from pinfold.cli import main
+WAIT_FOR_RESERVATIONS = """
 from pinfold.loops.flow_control import SLOT_WAIT_MS
 SLOT_WAIT_MS["copy_known"] = 5_000
-raise SystemExit(main())
+"""
+WAIT_FOR_STALLED_WRITERS = """
+from pinfold.loops.streams import threads
+threads.STALL_S = 600
 """
 
 
 class DirectWriteCluster(LocalCluster):
     """Its nodes wait for a write's reservation even on a loaded host, instead of using a buffer."""
 
+    node_setup = WAIT_FOR_RESERVATIONS
+
     def _build_base_command(self, member):
         if member.name not in self.nodes:
             return super()._build_base_command(member)
-        return [sys.executable, "-P", "-c", PATIENT_NODE]
+        return [sys.executable, "-P", "-c", f"{self.node_setup}import pinfold.__main__"]
 
 
 def make_key(blocks=1, model="m", tenant="a"):
@@ -48,11 +52,13 @@ def read_metric(cluster, name, *labels):
     return counters[dict(metric.list_series(counters))[labels]]
 
 
-def start_cluster(stack, nodes=("n1",), ssd="0"):
+def start_cluster(stack, nodes=("n1",), ssd="0", node_setup=""):
     values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
     values["directory.node_lease"] = LONG_LEASE
     options = ClusterOptions(nodes, values=values, keys=True, stores=())
-    started = stack.enter_context(DirectWriteCluster(options))
+    started = DirectWriteCluster(options)
+    started.node_setup += node_setup
+    stack.enter_context(started)
     for role in ("client:a", "client:b"):
         keys.make_key(started.keys_folder, role)
     return started
