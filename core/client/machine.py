@@ -180,6 +180,8 @@ def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = N
     if isinstance(event.op, GetGroup) and event.op.hint is not None:
         # Before admission, because a read with a cached route passes the directory's breaker.
         routes.cache_hint(ctx, event.op.hint)
+    if state.open_writes:
+        put.forget_ended_write(ctx, event.op)
     refusal = _find_admission_refusal(ctx, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:

@@ -36,23 +36,26 @@ def can_restart_call(refusal: Refusal) -> bool:
 
 def needs_session(ctx: StepContext) -> bool:
     """Whether the session's lease must be renewed."""
+    return bool(ctx.state.calls) or _has_session_state(ctx)
+
+
+def _has_session_state(ctx: StepContext) -> bool:
+    """Whether the caller would lose something with the session."""
     state = ctx.state
-    return bool(
-        ctx.config.keep_session or state.calls or state.numbers or state.releases or state.holds
-    )
+    is_used = state.numbers or state.releases or state.holds or state.open_writes
+    return bool(is_used or ctx.config.keep_session)
 
 
 def discard_idle_session(ctx: StepContext) -> None:
     """Discard an idle session whose lease may have expired.
 
-    The session has no holds or commands, so a new one loses nothing.
+    The session has no holds, commands or streaming writes, so a new one loses nothing.
     """
     state = ctx.state
     session = ctx.state.session
-    idle = not (state.numbers or state.holds or state.releases or ctx.config.keep_session)
     if (
         session.phase is SessionPhase.OPEN
-        and idle
+        and not _has_session_state(ctx)
         and ctx.now - session.renewed_at >= session.lease_ms * 2 // 3
     ):
         state.session = Session(opening=session.opening + 1)
@@ -131,6 +134,7 @@ def renew_session(ctx: StepContext) -> None:
     """Send a `KeepAlive`, unless one is already in flight."""
     state = ctx.state
     lease = state.session.lease_ms
+    state.open_writes = {copy: due for copy, due in state.open_writes.items() if due > ctx.now}
     state.session = evolve(state.session, renew_at=ctx.now + max(1, lease // 3))
     ctx.schedule_wakeup(state.session.renew_at)
     if not any(exchange.slot == "keep" for exchange in state.exchanges.values()):
@@ -194,6 +198,7 @@ def end_session(ctx: StepContext, refusal: Refusal) -> None:
         ctx.count_event("sessions_ended")
     mark_holds_lost(ctx, tuple(state.holds))
     state.releases.clear()
+    state.open_writes.clear()
     for item in [
         item
         for pending in state.numbers.values()

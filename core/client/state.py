@@ -433,6 +433,8 @@ class ClientState:
     """The holds that callers have received or that calls are using (the client's side of
     HOLD-1).
     """
+    open_writes: dict[CopyId, int] = soft(dict)
+    """The deadlines of the unsealed streaming writes, which would end with the session."""
     lost_holds: tuple[HoldId, ...] = soft(())
     """Holds that the directory ended or that ended with their session, newest last.
 

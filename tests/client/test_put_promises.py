@@ -103,3 +103,33 @@ def test_evicted_key_can_be_stored_with_another_size(cache):
     cache.put_cache(QUESTION, CHUNK)
     cache.evict_cache(QUESTION)
     assert cache.put_cache(QUESTION, [b"longer"]).created
+
+
+LEASE_MS = 3_000
+
+
+def count_sessions_after_two_leases(cluster):
+    cluster.advance(2 * LEASE_MS)
+    return len(cluster.directory.state.sessions)
+
+
+def test_streaming_write_outlasts_the_lease_of_an_idle_client(cluster):
+    cache = cluster.connect("a", lease_ms=LEASE_MS)
+    with cache.begin(QUESTION, 2, timeout_ms=10 * LEASE_MS) as writer:
+        cluster.advance(3 * LEASE_MS)
+        writer.write(0, b"kv")
+        assert writer.seal().created
+    assert cache.get_cache(QUESTION).data[0] == b"kv"
+
+
+@pytest.mark.parametrize("end", ["seal", "abort", "timeout"])
+def test_ended_streaming_write_keeps_no_session(cluster, end):
+    cache = cluster.connect("a", lease_ms=LEASE_MS)
+    writer = cache.begin(QUESTION, 2, timeout_ms=5 * LEASE_MS)
+    writer.write(0, b"kv")
+    assert count_sessions_after_two_leases(cluster) == 1
+    if end == "timeout":
+        cluster.advance(3 * LEASE_MS)
+    else:
+        getattr(writer, end)()
+    assert count_sessions_after_two_leases(cluster) == 0

@@ -10,7 +10,7 @@ from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.state import HoldInfo, QueuedCommand, Session, SessionPhase
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import HoldId, HoldKind
+from pinfold.core.ids import CopyId, HoldId, HoldKind
 from tests.support.client_harness import CLIENT, COPY, DIRECTORY, NODE
 from tests.support.client_step import (
     GROUP,
@@ -40,6 +40,7 @@ USES = {
     "command": lambda ctx: add_command(ctx, ("", UNPIN)),
     "release": lambda ctx: ctx.state.releases.append(UNPIN),
     "hold": add_hold,
+    "write": lambda ctx: ctx.state.open_writes.update({CopyId(0, 1, 0): ctx.now + 30_000}),
     "setting": lambda ctx: setattr(ctx, "config", evolve(ctx.config, keep_session=True)),
 }
 
