@@ -283,7 +283,7 @@ def test_streams_are_bounded_and_idle_ones_give_way(stack):
     for _ in range(LIMITS.streams_max // CLIENT_STREAMS_MAX):
         writer = stack.enter_context(connect(cluster, is_remote=True))
         for _ in range(CLIENT_STREAMS_MAX):
-            stack.enter_context(begin_write(cluster, writer, make_key(), b"x", 60_000))
+            stack.enter_context(begin_write(cluster, writer, make_key(), b"x", 600_000))
         with pytest.raises(ConnectionError):  # one client cannot take them all
             stack.enter_context(begin_write(cluster, writer, make_key(), b"x"))
     assert idle.has_input()

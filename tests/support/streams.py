@@ -54,7 +54,7 @@ def read_metric(cluster, name, *labels):
 
 def start_cluster(stack, nodes=("n1",), ssd="0", node_setup=""):
     values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
-    values["directory.node_lease"] = LONG_LEASE
+    values |= {"directory.node_lease": LONG_LEASE, "directory.write": "10m"}
     options = ClusterOptions(nodes, values=values, keys=True, stores=())
     started = DirectWriteCluster(options)
     started.node_setup += node_setup
