@@ -374,6 +374,7 @@ def test_server_pause_kill_and_return_are_detected(wires: Callable[..., Any]) ->
         wait_until_unreachable()
         process.stdout.close()
         process = start_server(address)
+        assert process.stdout.readline().strip() == address
         send_until_answered()
     finally:
         process.kill()
