@@ -433,7 +433,10 @@ def test_close_flushes_to_a_peer_that_is_still_sending(wires, closer):
     # A client gives up a link, with its unread input, once ZeroMQ reports the server's end.
     client._process_connection_events = lambda _, dealer: dealer.take_state_changes()
     ends = [(client, server.address), (server, "client/a")]
-    (sender, receiver_name), (receiver, sender_name) = ends[:: 1 if closer is ClientWire else -1]
+    if closer is ServerWire:
+        ends.reverse()
+    sender, receiver_name = ends[0]
+    receiver, sender_name = ends[1]
     received = []
 
     def send_and_receive():
