@@ -19,7 +19,7 @@ from pinfold.loops.interrupts import wait_for_all
 WRITE_WINDOW: Final = 64
 """Maximum blocks in flight. Beyond this, `write` waits for the oldest block."""
 CANCEL_S: Final = 5.0
-"""Time allowed for canceling the writes in flight."""
+"""Time allowed for canceling the writes in flight, and for an abort to reach the directory."""
 
 
 class Writer:
@@ -127,14 +127,16 @@ class Writer:
             for hold in list_granted_holds(self._begun):
                 self._submit(Do(Unpin(hold)))
             if isinstance(self._begun, answers.Created):
-                self._wait(
-                    self._submit(
-                        AskNode(
-                            self._begun.address,
-                            AbortWrite(calls.CLIENT_PLACEHOLDER, "", self._begun.copy),
-                        )
-                    )
-                )
+                self._abort_write(self._begun)
+
+    def _abort_write(self, write: answers.Created) -> None:
+        abort = AbortWrite(calls.CLIENT_PLACEHOLDER, "", write.copy)
+        self._wait(self._submit(AskNode(write.address, abort)))
+        # The key's next writer would join this write until the node's report reaches the directory.
+        poll = calls.make_long_poll_request("readable", group=write.group, copy=write.copy)
+        ended = self._submit(poll.op)
+        ended.wait(CANCEL_S)
+        ended.cancel()
 
     def __enter__(self) -> Self:
         return self

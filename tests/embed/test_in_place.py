@@ -11,6 +11,8 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
+from threading import current_thread
 
 import pytest
 
@@ -191,6 +193,34 @@ def test_reservation_that_may_not_wait_evicts_or_is_refused(start, other_pools):
         first.blocks[0][:] = b"x" * 4 * PAGE
         assert first.seal().created
     wait_until(lambda: not cache.status().holds, "no pin is left")
+
+
+@pytest.mark.parametrize("call", ["begin", "reserve"])
+def test_key_is_free_after_an_abort_that_the_node_reports_late(start, monkeypatch, call):
+    cache, node = start(bytearray(10 * PAGE), clock_ms=lambda: 1)
+    begin = {"begin": cache.begin, "reserve": partial(cache.reserve, node, wait=False)}[call]
+    first = begin(KEY, PAGE)
+    receive = DirectoryEndpoint.receive
+    reports = []
+
+    def receive_reports_after_the_clients_next_message(directory, data):
+        if current_thread().name.endswith(node.address):
+            reports.append(data)
+            return
+        receive(directory, data)
+        if reports:
+            monkeypatch.undo()
+        while reports:
+            receive(directory, reports.pop(0))
+
+    monkeypatch.setattr(
+        DirectoryEndpoint, "receive", receive_reports_after_the_clients_next_message
+    )
+    first.abort()
+    with begin(KEY, PAGE) as second:
+        if call == "begin":
+            second.write(0, bytes(PAGE))
+        assert second.seal().created
 
 
 def test_group_can_be_reserved_after_an_abort_but_not_a_seal(start):
