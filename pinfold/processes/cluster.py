@@ -310,6 +310,7 @@ class LocalCluster:
         member = self._get_running_process(name)
         self._send_signal(member, signal.SIGSTOP)
         member.paused = True
+        self._wait_for_suspension(member)
 
     def resume(self, name: str) -> None:
         """Resume a paused process with SIGCONT."""
@@ -570,6 +571,18 @@ class LocalCluster:
     def _send_signal(self, member: ClusterProcess, signal_number: int) -> None:
         if member.process is not None and member.process.poll() is None:
             member.process.send_signal(signal_number)
+
+    def _wait_for_suspension(self, member: ClusterProcess) -> None:
+        """Wait until all threads of a process have stopped, which takes a while on a busy host."""
+        assert member.process is not None
+        # WNOWAIT leaves the exit status for `Popen`.
+        options = os.WSTOPPED | os.WEXITED | os.WNOWAIT | os.WNOHANG
+        deadline_s = time.monotonic() + self.options.stop_ms / 1_000
+        with suppress(ChildProcessError):  # it has already exited
+            while not os.waitid(os.P_PID, member.process.pid, options):
+                if time.monotonic() > deadline_s:
+                    return  # it is stuck in the kernel, and stops when it returns from there
+                time.sleep(0.001)
 
     def _wait_for_exit(self, member: ClusterProcess, timeout_ms: int) -> None:
         """Wait for a process to exit. On timeout, send SIGKILL and wait again.

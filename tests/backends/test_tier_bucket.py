@@ -31,7 +31,7 @@ from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.support import partial_hits
-from tests.support.processes import PINFOLD, make_cli_runner, wait_until
+from tests.support.processes import PINFOLD, make_cli_runner, suspend, wait_until
 from tests.support.seaweed import BUCKET, fetch, observe_downloads, run_seaweed
 
 pytestmark = [
@@ -57,8 +57,7 @@ def bucket_url():
 @contextmanager
 def pause_server(server):
     """Stop the server process for the duration of the `with` block."""
-    server.send_signal(signal.SIGSTOP)
-    os.waitpid(server.pid, os.WUNTRACED)
+    suspend(server)
     try:
         yield
     finally:

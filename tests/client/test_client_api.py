@@ -28,7 +28,7 @@ from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
-from tests.support.processes import WAIT_S
+from tests.support.processes import WAIT_S, suspend
 
 KEY = Key("tenant", "model", "1", Layout(), "prefix", 2)
 BLOCKS = [b"12345678", bytearray(b"abc")]
@@ -305,7 +305,7 @@ def test_client_paused_past_its_deadline_gets_a_refusal() -> None:
     ) as engine:
         assert engine.stdout is not None
         assert engine.stdout.readline() == "asks\n"
-        engine.send_signal(signal.SIGSTOP)
+        suspend(engine)
         time.sleep(2.5)
         engine.send_signal(signal.SIGCONT)
         assert engine.stdout.readline() in ("DeadlineReached\n", "Unreachable\n")

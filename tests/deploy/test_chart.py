@@ -26,6 +26,7 @@ from tests.support.processes import (
     PINFOLD,
     prepend_folder_to_absolute_paths,
     random_loopback_subnet,
+    suspend,
     wait_until,
 )
 from tests.support.seaweed import run_seaweed
@@ -388,9 +389,7 @@ def test_rendered_pods_run_as_processes(tmp_path):
         with pinfold.connect(endpoints, key=client_key, home="b") as cache:
             group = cache.put_cache(keys["b"], [b"b" * 9_000]).group.hex()
             cache.get_cache(keys["b"])
-            processes["pinfold-b-node-0"].send_signal(
-                signal.SIGSTOP
-            )  # so only its memory can serve
+            suspend(processes["pinfold-b-node-0"])  # so only its memory can serve
             assert bytes(cache.get_cache(keys["b"]).data[0]) == b"b" * 9_000
             processes["pinfold-b-node-0"].send_signal(signal.SIGCONT)
             assert admin.exec_command("pinfold", "--cell=b", "move", group, "cold")

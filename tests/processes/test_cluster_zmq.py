@@ -176,6 +176,15 @@ def test_killed_directory_recovers_all_records(cluster: LocalCluster, cache: Con
         cache.unpin_cache(pinned.hold)
 
 
+def test_pause_returns_when_no_thread_runs(cluster: LocalCluster) -> None:
+    threads = Path(f"/proc/{cluster.nodes['n2'].pid}/task")
+    for _ in range(20):
+        cluster.pause("n2")
+        states = {(thread / "stat").read_text().split(") ")[-1][0] for thread in threads.iterdir()}
+        cluster.resume("n2")
+        assert states == {"T"}
+
+
 def test_node_paused_past_its_lease_rejoins_with_its_copies(
     cluster: LocalCluster, cache: Connection
 ) -> None:

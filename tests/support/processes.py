@@ -1,8 +1,10 @@
 """Helpers for tests with real processes: a small, fast cluster, and an in-process CLI runner."""
 
 import json
+import os
 import random
 import re
+import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -93,6 +95,12 @@ def wait_until(condition: Callable[[], Any], description: str, wait_s: float = W
             return value
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
+
+
+def suspend(process):
+    """Stop a child process, and wait for that: its threads run on after the signal is sent."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
 
 
 def read_counters(cluster, process="node/n1"):

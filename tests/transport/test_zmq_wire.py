@@ -22,6 +22,7 @@ from pinfold.core.ids import Peer
 from pinfold.transport import direct
 from pinfold.transport.base import KIB, MIB, CannotBind, MisuseError, is_endpoint
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.processes import suspend
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
@@ -363,7 +364,7 @@ def test_server_pause_kill_and_return_are_detected(wires: Callable[..., Any]) ->
         address = process.stdout.readline().strip()
         send_until_answered()
         # The kernel still accepts data for a stopped process, so only heartbeats detect the pause.
-        process.send_signal(signal.SIGSTOP)
+        suspend(process)
         client.unreachable()
         wait_until_unreachable()
         process.send_signal(signal.SIGCONT)

@@ -6,7 +6,6 @@ CI runs this file with etcd 3.4, and the release check with the version from `fe
 import gc
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import time
@@ -28,7 +27,7 @@ from pinfold.processes.probe import find_free_port
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.backends.etcd.test_store_etcd import commit_record, open_store_and_claim_term
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import PINFOLD, wait_until
+from tests.support.processes import PINFOLD, suspend, wait_until
 
 pytestmark = NEEDS_ETCD
 
@@ -101,8 +100,7 @@ def test_one_address_leaves_a_member_that_stops_responding(tmp_path, etcd_server
         url = f"http://127.0.0.1:{service.getsockname()[1]}"
         with closing(etcd_client.EtcdClient([url], "p", retry_period_s=3)) as etcd:
             assert etcd.call_with_retry("Status").size
-            first.processes[0].send_signal(signal.SIGSTOP)
-            os.waitpid(first.processes[0].pid, os.WUNTRACED)
+            suspend(first.processes[0])
             assert etcd.call_with_retry("Status", 0.1).size
 
 

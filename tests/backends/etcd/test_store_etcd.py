@@ -2,7 +2,6 @@
 
 import gc
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from pinfold.testing import StoreConformance
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.growing_records import GrowingHarness, move_group_with_a_new_directory
+from tests.support.processes import suspend
 
 pytestmark = NEEDS_ETCD
 
@@ -135,9 +135,9 @@ class TestEtcdStore(StoreConformance):
             EtcdServer(self.folder, members=3) as three,
             open_store_and_claim_term(three.client()) as store,
         ):
-            three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
+            suspend(three.processes[store.etcd._member])
             assert commit_record(store, 1, 1) is Outcome.DONE
-            three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
+            suspend(three.processes[store.etcd._member])
             store.etcd.retry_period_s = 1.1
             assert commit_record(store, 2, 2) is Outcome.UNKNOWN
 
