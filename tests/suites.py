@@ -27,7 +27,6 @@ EXTENDED_TESTS = (
     "tests/backends/test_store_kit.py",
     "tests/backends/test_tier_kit.py",
     "tests/cases/test_case_list.py",
-    "tests/core/directory/test_holds.py::test_simulator_detects_pin_on_wrong_copy",
     "tests/core/test_symbolic.py",
     "tests/model_based/test_mutants_die.py",
     # Long simulations and stress tests.

@@ -18,9 +18,14 @@ COMMITS = dict(
 
 
 def for_releases_since(version):
-    """Parametrize the fixture `old` with the source trees of `version` and all later releases."""
+    """Parametrize the fixture `old` with the source trees of `version` and all later releases.
+
+    Each case takes up to half a minute, so CI runs only that of the last release.
+    """
     versions = list(COMMITS)
-    return pytest.mark.parametrize("old", versions[: versions.index(version) + 1], indirect=True)
+    last, *earlier = versions[: versions.index(version) + 1]
+    slow = [pytest.param(each, marks=pytest.mark.slow) for each in earlier]
+    return pytest.mark.parametrize("old", [last, *slow], indirect=True)
 
 
 def extract_release(commit, tree):

@@ -13,7 +13,7 @@ from tests.compatibility.releases import ROOT, for_releases_since, run_python, r
 from tests.support.kube import needs_programs
 from tests.support.processes import LONG_LEASE
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 SIZES = "--dram=64MiB", "--ssd=1GiB"
 ANY_PORT = "--bind=tcp://127.0.0.1:0"
 

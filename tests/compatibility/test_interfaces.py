@@ -44,7 +44,6 @@ def list_breaks(old_tree, new_tree):
 
 
 # CI runs the slow tests with torch and transformers, which some names need.
-@pytest.mark.slow
 @for_releases_since("0.2")
 def test_released_interfaces_still_exist(old):
     assert set(list_breaks(old, ROOT)) - INTERNAL == set()

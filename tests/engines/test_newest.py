@@ -89,7 +89,7 @@ def test_adapters_pass_with_the_newest_release(names, markers):
 @pytest.mark.parametrize(
     ("names", "markers"),
     [
-        pytest.param([f"{PATHS}[Llama-workers]"], "", id="smoke"),
+        pytest.param([f"{PATHS}[Llama-workers]"], "", id="smoke", marks=SLOW),
         pytest.param(VLLM, "not nightly", id="transfers", marks=SLOW),
         pytest.param(VLLM_MODELS, "", id="models", marks=SLOW),
     ],

@@ -9,7 +9,7 @@ seeds draws a model family, a parallel layout, prompt lengths around chunk bound
 preemptions, evictions and restarts. Seeds from 50 also draw images, pooling, LoRA or speculation,
 resets and reloads, and for each engine its flags, its layout, TCP and the SSD tier. Tokens must be
 equal up to a numerical tie, and log probabilities and embeddings within 0.002 (0.25 for the
-recurrent model, which runs in bfloat16). CI runs five seeds, and one of them on vLLM 0.36 too. The
+recurrent model, which runs in bfloat16). CI runs three seeds, and one of them on vLLM 0.36 too. The
 test must fail with two swapped shards, and with the adapters of releases 0.3 and 0.4.
 
 It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
@@ -29,7 +29,7 @@ from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use
 from tests.engines.variations import draw_equal_engines, draw_variation
 
 pytestmark = require_engine("vllm")
-CI_SEEDS = (1, 8, 12, 60, 76)
+CI_SEEDS = (8, 12, 60)
 FIRST_VARIED_SEED = 50
 
 

@@ -34,6 +34,7 @@ def list_staging_pools():
     return set(Path("/dev/shm").glob("vllm_offload_*"))
 
 
+@SLOW
 def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
     text = " ".join((ROOT / "LICENSE").read_text().split()[:480])
     before = list_staging_pools()

@@ -25,9 +25,9 @@ PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1}
 @pytest.mark.parametrize(
     ("family", "heads", "shards"),
     [
-        ("full", 4, 4),
         ("window", 4, 2),
-        ("mla", 4, 1),
+        pytest.param("full", 4, 4, marks=SLOW),
+        pytest.param("mla", 4, 1, marks=SLOW),
         pytest.param("full", 2, 2, marks=SLOW),
         pytest.param("full", 1, 1, marks=SLOW, id="both ranks have the only head"),
     ],

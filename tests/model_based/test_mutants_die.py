@@ -91,6 +91,7 @@ MUTANTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_simulator_detects_mutant(mutant: str) -> None:
     action_table, changes = TARGETED_RUNS.get(mutant, (None, {}))

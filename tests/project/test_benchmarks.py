@@ -58,6 +58,7 @@ def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("system", full_cache.PINFOLD)
 def test_engines_reach_the_requested_hit_share_on_a_full_cache(system) -> None:
@@ -123,6 +124,7 @@ def test_ssd_benchmark_runs_and_names_missing_fio(monkeypatch: pytest.MonkeyPatc
     assert [row[-1] for row in result.tables[0].rows] == ["-", "-"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_growth_benchmark_runs_and_each_format_has_its_results() -> None:
     section = "growth"

@@ -68,8 +68,8 @@ def list_make_targets_called(clone: Path) -> list[str]:
     [
         ("^$", set()),
         (" types$", {"types"}),
-        ("--require-traces", {"slow tests, and those that need more"}),
-        ("make test$| prove |engines/run", {"make test", "prove", "engines"}),
+        ("--require-traces", {"tests that need more"}),
+        ("make test$| docs$|engines/run --quick$", {"make test", "site", "engines"}),
     ],
 )
 def test_ci_runs_all_steps_and_reports_failures(clone: Path, failing: str, steps: set[str]) -> None:
@@ -77,7 +77,7 @@ def test_ci_runs_all_steps_and_reports_failures(clone: Path, failing: str, steps
     assert list_failed_steps(run.stdout) == steps
     assert run.returncode == bool(steps)
     assert run.stdout.endswith("\n1 passed\n")
-    required = {"demo", "test", "test-extended", "lint", "types", "prove", "swarm", "explore-share"}
+    required = {"demo", "test", "test-extended", "lint", "types", "swarm", "explore-share"}
     assert set(list_make_targets_called(clone)) >= required
 
 
@@ -85,6 +85,7 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     run = run_script(clone, ".ci/release", failing="fetch_newer| spec$")
     assert run.returncode == 1
     assert list_failed_steps(run.stdout) == {"etcd", "tla"}
+    assert {"prove", "swarm", "explore"} <= set(list_make_targets_called(clone))
 
     assert run_script(clone, ".ci/release").returncode == 0
     assert list_make_targets_called(clone) == ["test", "spec"]
@@ -92,6 +93,18 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     (clone / "new.py").touch()
     assert run_script(clone, ".ci/release", "worlds").returncode == 0
     assert list_make_targets_called(clone) == ["explore"]
+
+
+def test_new_seeds_change_only_with_the_packages_source(clone: Path) -> None:
+    def select_seeds_after_adding(file: str) -> str:
+        (clone / file).parent.mkdir()
+        (clone / file).touch()
+        run_script(clone, ".ci/release", "new-seeds")
+        return re.findall(r"SWARM_SEEDS=(\S+)", (clone / "calls").read_text())[0]
+
+    first = select_seeds_after_adding("core/a.py")
+    assert select_seeds_after_adding("docs/a.md") == first
+    assert select_seeds_after_adding("pinfold/a.py") != first
 
 
 def test_release_check_refuses_an_unknown_part(clone: Path) -> None:

@@ -228,6 +228,7 @@ STORE = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", [TINY, MOVE, DEPOSED, STORE], ids=["write", "move", "deposed", "store"]
 )

@@ -166,6 +166,7 @@ def test_counterexample_scenario_fails_until_bug_is_fixed() -> None:
     assert fixed[-1].output[-1] == "at rest"
 
 
+@pytest.mark.slow
 def test_distinct_steps_have_distinct_scenario_lines() -> None:
     """Two steps that lead to different states never have the same scenario line."""
     for name in ("move_crash_directory", "ssd_survives", "deposed_directory", "store_garbage"):

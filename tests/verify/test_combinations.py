@@ -3,6 +3,8 @@
 from collections import Counter
 from itertools import product, takewhile
 
+import pytest
+
 from pinfold.core import commands, events, reports
 from pinfold.core.client import rpc
 from pinfold.core.directory import Directory
@@ -32,6 +34,7 @@ def observe_steps(monkeypatch, machine, observe):
     monkeypatch.setattr(machine, "step", observed)
 
 
+@pytest.mark.slow
 def test_sequences_combine_each_condition_with_each_recovery():
     recoveries = "restarts", "restores", "downgrades"
     conditions = "with runs", "with a cut link", "after a shutdown"

@@ -54,6 +54,7 @@ def load_checker_configs(*names: str) -> list[WorldFile]:
     return [load_world(name) for name in names]
 
 
+@pytest.mark.slow
 def test_resumed_check_explores_only_unsaved_worlds(
     tmp_path: Path, small_checker_results: list[WorldResult]
 ) -> None:
@@ -198,6 +199,7 @@ def test_mutant_check_reports_killed_and_surviving_mutants(tmp_path: Path) -> No
     assert "SURVIVED" in format_mutant_result(results[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "topics"),
     [
@@ -244,6 +246,7 @@ def test_checker_reports_only_faults_and_features_that_world_exercises(
     }
 
 
+@pytest.mark.slow
 def test_shipped_worlds_exercise_every_listed_fault_and_feature() -> None:
     """Even partial searches of these worlds cover every topic (a fault or feature to exercise).
 
@@ -271,6 +274,7 @@ def test_shipped_worlds_exercise_every_listed_fault_and_feature() -> None:
     assert "crash of a client" in build_json_report(results[1:])["topics_never_seen"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world", "states"),
     [

@@ -150,6 +150,7 @@ def find_violations(plan, graph, depths):
     return {"LIVENESS": {state: depths[state] for state in graph if state not in alive}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["flat", "locked", "enum", "nested", "nested_enum", "parallel"])
 @seed(50)
 @settings(max_examples=settings().max_examples // 4, deadline=None)

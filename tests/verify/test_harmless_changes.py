@@ -29,6 +29,7 @@ def test_new_counter_is_no_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     assert counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("context", BACKOFFS, ids=["directory", "node"])
 def test_other_backoff_is_no_violation(context: type, monkeypatch: pytest.MonkeyPatch) -> None:
     """The handlers triple each delay, while the checkers see the original settings."""

@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from pinfold.core.invariants import INVARIANTS as INVARIANT_IDS
 from pinfold.verify.mutants import MUTANTS as SHIPPED
 from tests.mutants.edits import ROOT, load_edits
@@ -106,6 +108,7 @@ def run_mutants(file: Path, *entries: tuple[str, ...]) -> tuple[int, list[str]]:
     return done.returncode, [line.partition(":")[0] for line in done.stdout.splitlines()[:-1]]
 
 
+@pytest.mark.slow
 def test_runner_reports_survivors_and_broken_edits(tmp_path: Path) -> None:
     assert run_mutants(
         tmp_path / "edits.toml",

@@ -84,6 +84,7 @@ print(json.dumps({k: [v.outcome, v.timed_out] for k, v in campaign.verdicts.item
 """
 
 
+@pytest.mark.slow
 def test_only_a_violation_is_a_kill() -> None:
     command = [sys.executable, "-c", CAMPAIGN]
     done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True)

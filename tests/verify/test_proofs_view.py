@@ -220,6 +220,7 @@ class TransitionObserver:
         self.original_apply(ctx, group, transition, copy, facts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [78, 82])
 def test_simulated_transitions_satisfy_the_proofs(
     seed: int, monkeypatch: pytest.MonkeyPatch

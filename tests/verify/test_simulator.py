@@ -60,10 +60,8 @@ def assert_passed(outcome: SimulationResult) -> SimulationResult:
     return outcome
 
 
-@pytest.mark.parametrize(
-    "profile",
-    [pytest.param(name, marks=[pytest.mark.slow] * (name == "storm")) for name in PROFILES],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("profile", PROFILES)
 def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
     seeds = (6, 7, 8) if profile == "storm" else (5,)
     outcomes = [assert_passed(simulate(seed, steps=100, profile=profile)) for seed in seeds]
@@ -118,6 +116,7 @@ def test_duplicate_grant_does_not_restore_released_access_guard() -> None:
     assert_passed(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
+@pytest.mark.slow
 def test_simulator_allows_newer_copy_to_appear_after_restore():
     """A client reads an adopted copy while a node that has not registered yet has newer content for
     the same group.
@@ -490,6 +489,7 @@ print(simulate(1, steps=40, profile="shipped").digest)
 """
 
 
+@pytest.mark.slow
 def test_simulator_needs_no_heavy_library_or_thread() -> None:
     """The simulator must run in a browser."""
     result = subprocess.run(

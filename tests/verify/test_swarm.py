@@ -110,6 +110,7 @@ def test_seeds_turn_every_action_and_feature_on_and_off() -> None:
             assert {name in shape.settings[machine] for shape in shapes} == {True, False}, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_swarm_run_passes(seed: int) -> None:
     outcome = simulate(seed, steps=100, profile="swarm")

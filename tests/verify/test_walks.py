@@ -15,6 +15,7 @@ def run_swarm():
     return simulate(0, profile="swarm", steps=200)
 
 
+@pytest.mark.slow
 def test_walks_do_not_affect_the_run(monkeypatch):
     walked = run_swarm()
     for walk in (DirectoryWalk, NodeWalk):
@@ -30,6 +31,7 @@ def list_dict_ids(state):
     return [id(table) for table in outer + inner]
 
 
+@pytest.mark.slow
 def test_copy_of_a_walked_state_shares_no_dict(monkeypatch):
     states = []
     reload = DirectoryWalk.reload
@@ -47,6 +49,7 @@ def test_copy_of_a_walked_state_shares_no_dict(monkeypatch):
         assert set(list_dict_ids(state)).isdisjoint(list_dict_ids(copied))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("walk", "module", "check"),
     [

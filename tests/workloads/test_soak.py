@@ -29,6 +29,7 @@ from tests.workloads.test_demo import run_pinfold
 MB = 1 << 20
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_short_soak_passes_loss_and_history_checks() -> None:
     # With this seed, the first faults recover quickly, which keeps the test short.

@@ -67,6 +67,7 @@ def test_pin_by_copy_id_never_takes_another_copy(world: DirectoryHarness) -> Non
     assert world.state.holds[world.pin("A", copy=target)].copy == target
 
 
+@pytest.mark.slow
 def test_simulator_detects_pin_on_wrong_copy() -> None:
     def pin_any_copy(ctx: Any, session: Any, hold: Any, body: Any) -> Any:
         return original(ctx, session, hold, evolve(body, copy=NO_COPY))
