@@ -339,6 +339,12 @@ def test_run_that_never_quiesces_violates_liveness() -> None:
     assert failure.error.invariant == "LIVE-1"
 
 
+def test_clock_is_never_put_back_below_zero() -> None:
+    clock = Clock(100)
+    clock.adjust(50, jump=-1_000)
+    assert clock.local_time(60) == 10
+
+
 def test_simulated_clocks_drift_and_jump() -> None:
     clock = Clock(5_000, 0, 1_100)
     assert (clock.local_time(0), clock.local_time(1_000)) == (5_000, 6_100)

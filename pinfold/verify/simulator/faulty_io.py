@@ -74,7 +74,8 @@ class Clock:
 
     def adjust(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
         """At virtual time `now`, shift the clock by `jump` ms and set its `rate` (0: unchanged)."""
-        self.local = self.local_time(now) + jump
+        # No real clock is negative, and the state machines use 0 for a timer that is not set.
+        self.local = max(0, self.local_time(now) + jump)
         self.since = now
         self.rate = rate or self.rate
 
