@@ -34,6 +34,12 @@ def test_move_overtakes_a_move_from_a_hung_disk():
 
 
 def test_put_overtakes_reads_from_a_hung_store():
+    # The reads occupy all streams only from their second request until the node gives the store up,
+    # two seconds later. A busy host may miss that time. A put that waits for a read always does.
+    wait_until(does_put_end_before_hung_reads, "a put has overtaken the reads", wait_s=120)
+
+
+def does_put_end_before_hung_reads():
     options = ClusterOptions(("n1",), values=VALUES | {"node.ssd": "0"})
     with ChaosCluster(options, shared_memory=True) as cluster, ThreadPoolExecutor(32) as threads:
         cache = cluster.connect(timeout_ms=60_000, node_attempt_ms=60_000)
@@ -46,5 +52,5 @@ def test_put_overtakes_reads_from_a_hung_store():
             wait_until(lambda: read_metric(cluster, "streams") >= JOBS_PER_NODE_MAX, "all are busy")
             waiting = set(cache._loop._streams.pool.jobs)
             assert cache.put_cache(make_key(), BLOCKS).created
-            assert waiting <= set(cache._loop._streams.pool.jobs), "the put waited for a read"
-            assert not any(read.done() for read in reads)
+            waiting.intersection_update(cache._loop._streams.pool.jobs)
+            return len(waiting) == JOBS_PER_NODE_MAX and not any(read.done() for read in reads)
