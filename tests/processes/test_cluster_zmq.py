@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,6 @@ from pinfold.client import Connection, connect
 from pinfold.client.loop import CallFailed
 from pinfold.core.client.calls import AskNode, GotGroup
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, GroupRecord
-from pinfold.core.errors import Retry
 from pinfold.core.ids import Key, Layout, Peer, Role, State, Tier
 from pinfold.core.requests import Acquire
 from pinfold.processes import probe
@@ -33,6 +32,7 @@ from tests.support.processes import (
     Cli,
     make_cli_runner,
     make_small_cluster,
+    retry_until_served,
     wait_until,
 )
 
@@ -70,23 +70,6 @@ def make_blocks(name: str, blocks: int = 2) -> list[bytes]:
 def put_group(cache: Connection, name: str, **options: Any) -> Key:
     cache.put_cache(make_key(name), make_blocks(name), **options)
     return make_key(name)
-
-
-def retry_until_served(call: Callable[[], Any], description: str) -> Any:
-    """Return the result of `call`, retrying after each refusal with `Retry.AFTER`.
-
-    A circuit breaker may still be open after a peer was unreachable.
-    """
-
-    def try_call() -> Any:
-        try:
-            return call()
-        except CallFailed as failed:
-            if failed.refusal.info.retry is not Retry.AFTER:
-                raise
-            return None
-
-    return wait_until(try_call, description)
 
 
 def read_and_verify(cache: Connection, name: str) -> tuple[Tier, str]:

@@ -9,7 +9,13 @@ import pinfold
 from pinfold.loops.client import CallFailed
 from pinfold.processes.cluster import LocalCluster
 from tests.support.live_folders import read_files
-from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import (
+    SHORT_LEASE,
+    make_cli_runner,
+    make_small_cluster,
+    retry_until_served,
+    wait_until,
+)
 
 BLOCK = b"k" * 5_000
 
@@ -73,6 +79,7 @@ def test_purge_deletes_every_group_created_before_it(
         if store == "memory":
             cluster.kill("directory")
             cluster.restart("directory")
+            retry_until_served(cache.status, "the directory responds again")
         assert cache.await_purged(purge, timeout_ms=3_000).outcome == "timeout", "n2 is down"
         cluster.restart("n2")
         wait_until(lambda: cache.await_purged(purge).outcome == "purged", "the purge completes")

@@ -14,7 +14,7 @@ from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.processes.probe import find_free_port
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import PINFOLD, make_cli_runner
+from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served
 
 pytestmark = NEEDS_ETCD
 
@@ -113,6 +113,7 @@ def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd
         start("directory")
         cli("--config", str(config), "keys", "remove", old)
         cache.set_cells(f"@{tmp_path}/cells")
+        retry_until_served(cache.status, "the directory responds again")
         cache.put_cache(evolve(key, prefix="q"), [b"kv"])
         assert [line.hold.sequence for line in cache.describe(key).holds] == [hold.sequence]
         cache.unpin_cache(hold)

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 from attrs import define
 
+from pinfold import CallFailed
 from pinfold.cli import main
+from pinfold.core.errors import Retry
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 PINFOLD = Path(sys.executable).with_name("pinfold")
@@ -95,6 +97,23 @@ def wait_until(condition: Callable[[], Any], description: str, wait_s: float = W
             return value
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
+
+
+def retry_until_served(call: Callable[[], Any], description: str) -> Any:
+    """Return the result of `call`, retrying after each refusal with `Retry.AFTER`.
+
+    A circuit breaker may still be open after a peer was unreachable.
+    """
+
+    def try_call() -> Any:
+        try:
+            return call()
+        except CallFailed as failed:
+            if failed.refusal.info.retry is not Retry.AFTER:
+                raise
+            return None
+
+    return wait_until(try_call, description)
 
 
 def suspend(process):
