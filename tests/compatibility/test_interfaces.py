@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -43,9 +44,10 @@ def list_breaks(old_tree, new_tree):
     ]
 
 
-# CI runs the slow tests with torch and transformers, which some names need.
 @for_releases_since("0.2")
 def test_released_interfaces_still_exist(old):
+    if not all(map(find_spec, ("torch", "transformers"))):
+        pytest.skip("some names need torch and transformers: make transformers")
     assert set(list_breaks(old, ROOT)) - INTERNAL == set()
 
 
