@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pinfold.backends.tier import TierRefused
 from pinfold.core.ids import SLOT_BYTES
-from pinfold.gil import PIECE_BYTES, should_keep_gil, split_work
+from pinfold.system.gil import PIECE_BYTES, should_keep_gil, split_work
 
 Checksum = Callable[[Any], int]
 """A function that returns the checksum of a flat byte buffer."""

@@ -68,7 +68,7 @@ from pinfold.core.ids import (
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Symptom, TierFill
 from pinfold.core.requests import NodeStatus
-from pinfold.platforms import IS_LINUX
+from pinfold.system.platforms import IS_LINUX
 from pinfold.verify.machine_states import BadMachine
 from pinfold.verify.machines import MachineResult, check_machine
 
@@ -88,7 +88,7 @@ if TYPE_CHECKING or IS_LINUX:
 else:
 
     def __getattr__(name):
-        from pinfold.platforms import require_linux
+        from pinfold.system.platforms import require_linux
 
         if name in __all__:
             require_linux(f"pinfold.{name}")

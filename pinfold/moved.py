@@ -7,7 +7,7 @@ import warnings
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, Final, cast
 
 DEPRECATED: Final = {
@@ -31,7 +31,16 @@ DEPRECATED: Final = {
 """Paths of release 0.1, which raise a DeprecationWarning."""
 
 MOVED: Final = {
-    "pinfold": {"chaos": "verify", "job": "workloads"},
+    "pinfold": {
+        "chaos": "verify",
+        "first_release": "cli.first_release",
+        "gil": "system.gil",
+        "job": "workloads",
+        "lifecycle": "verify.lifecycle",
+        "loans": "system.loans",
+        "platforms": "system.platforms",
+        "watching": "system.watching",
+    },
     "pinfold.backends": {
         "blockfile": "tiers.blockfile",
         "bytework": "tiers.executor",
@@ -221,6 +230,11 @@ class AliasFinder:
                 f"{old} is deprecated: import {current}", DeprecationWarning, stacklevel=2
             )
         sys.modules[old] = import_module(current)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return the current module's code, which `python -m OLD.PATH` runs."""
+        spec = cast(Any, find_spec(resolve_moved_module_path(fullname)))
+        return cast(CodeType, spec.loader.get_code(spec.name))
 
 
 # Put this finder ahead of the standard one. Otherwise the standard finder would load each module of

@@ -2,7 +2,7 @@
 
 A slice assignment between memoryviews holds the GIL for the whole copy, which stalls all other
 threads for tens of milliseconds if the group is large. Large blocks are therefore copied without
-the GIL. `pinfold/gil.py` says which are large.
+the GIL. `pinfold/system/gil.py` says which are large.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from threading import Lock
 from typing import Any, Final
 from weakref import ref
 
-from pinfold.gil import should_keep_gil
-from pinfold.loans import LentBlock
+from pinfold.system.gil import should_keep_gil
+from pinfold.system.loans import LentBlock
 from pinfold.transport.base import KIB, MIB, MisuseError
 
 _PyBUF_SIMPLE: Final = 0

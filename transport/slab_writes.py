@@ -13,7 +13,7 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from pinfold.gil import PIECE_BYTES, is_gil_contended
+from pinfold.system.gil import PIECE_BYTES, is_gil_contended
 from pinfold.transport.base import KIB, MIB, BadBytes
 from pinfold.transport.buffers import buffer_address, list_address_ranges
 

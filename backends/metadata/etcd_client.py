@@ -23,7 +23,7 @@ from pinfold.backends.base import (
     StoreUnreachable,
 )
 from pinfold.backends.metadata.etcd_credentials import CredentialFile
-from pinfold.watching import ChangeLog
+from pinfold.system.watching import ChangeLog
 
 try:
     import grpc

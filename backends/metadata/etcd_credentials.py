@@ -8,7 +8,7 @@ from threading import Lock
 from typing import Final
 
 from pinfold.backends.base import StoreDenied
-from pinfold.watching import ChangeLog, WatchedFile
+from pinfold.system.watching import ChangeLog, WatchedFile
 
 PEM_BLOCK: Final = re.compile(r"-----BEGIN ([\w ]+)-----[\w\s+/=]+-----END \1-----")
 

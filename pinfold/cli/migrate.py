@@ -24,7 +24,7 @@ def run_migrate_command(cli: CliContext, data: Path) -> None:
     cluster first. It needs as much free disk space as the data takes, and leaves the original
     intact if it fails. Later formats need no command.
     """
-    from pinfold import first_release
+    from pinfold.cli import first_release
 
     files, stores = first_release.migrate(data)
     cli.print_result(

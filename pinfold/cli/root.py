@@ -22,7 +22,7 @@ from pinfold.cli.common import (
     print_error,
 )
 from pinfold.core.errors import InvariantViolation, PinfoldError
-from pinfold.platforms import IS_LINUX, require_linux
+from pinfold.system.platforms import IS_LINUX, require_linux
 from pinfold.transport.base import MisuseError
 
 MODULES: Final = {

@@ -24,7 +24,7 @@ from pinfold.core.client.calls import GetGroup, GotGroup, Op
 from pinfold.core.client.get import needs_pin
 from pinfold.core.ids import Peer, Tier
 from pinfold.core.runs import find_stretches
-from pinfold.gil import is_gil_contended, should_keep_gil
+from pinfold.system.gil import is_gil_contended, should_keep_gil
 from pinfold.transport.buffers import (
     POOLED_BYTES_MIN,
     allocate_buffer,

@@ -4,6 +4,6 @@ Each engine imports its own adapter through its configuration. `chunks`, `identi
 depend on no engine.
 """
 
-from pinfold.platforms import require_linux
+from pinfold.system.platforms import require_linux
 
 require_linux(__name__)

@@ -14,7 +14,7 @@ from pinfold.core.client.loads import list_buffers_by_chunk
 from pinfold.core.client.state import CallRecord, ClientState
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Payload
-from pinfold.gil import PIECE_BYTES
+from pinfold.system.gil import PIECE_BYTES
 from pinfold.transport.buffers import copy_blocks
 
 

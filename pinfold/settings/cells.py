@@ -12,7 +12,7 @@ from typing import Final
 
 from pinfold.settings.addresses import CELL_PREFIX, normalize_address
 from pinfold.settings.files import check_last_line, describe_list_change, read_text
-from pinfold.watching import ChangeLog, WatchedFile
+from pinfold.system.watching import ChangeLog, WatchedFile
 
 Cells = dict[str, tuple[str, ...]]
 """Each cell's directory addresses, in the order listed."""

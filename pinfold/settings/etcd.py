@@ -9,7 +9,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.settings.schema import Settings
 from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import ConfigError
-from pinfold.watching import ChangeLog
+from pinfold.system.watching import ChangeLog
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd import EtcdStore

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Final
 
-from pinfold.watching import SETTLE_NS
+from pinfold.system.watching import SETTLE_NS
 
 FILE_BYTES_MAX: Final = 2**20
 

@@ -6,7 +6,7 @@
 
 The allowlist is kept outside the metadata store for two reasons: the first key must be added before
 any admin can connect, and restoring a backup must not reinstate revoked keys. The directory reloads
-the file whenever it changes (`pinfold/watching.py`).
+the file whenever it changes (`pinfold/system/watching.py`).
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from pinfold.settings.files import (
     replace_text,
 )
 from pinfold.settings.schema import KeySettings
+from pinfold.system.watching import ChangeLog, WatchedFile
 from pinfold.transport.keys import DIRECTORY, KeyPair, decode_key
-from pinfold.watching import ChangeLog, WatchedFile
 
 KEY_FILE_VARIABLE: Final = "PINFOLD_KEYS_FILE"
 ALLOWLIST_NAME: Final = "allowed"

@@ -18,7 +18,7 @@ from pinfold.client.calls import make_put_request
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance
 from pinfold.core.events import InstanceCloned
 from pinfold.core.ids import CopyId, Reason, manifest_hash
-from pinfold.loans import LentBlock
+from pinfold.system.loans import LentBlock
 
 KIB = 2**10
 COPY = CopyId(0, 1, 0)

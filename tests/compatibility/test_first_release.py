@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 import pinfold
-from pinfold import first_release
-from pinfold.cli import main
+from pinfold.cli import first_release, main
 from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.sources import load

@@ -42,5 +42,10 @@ def test_old_module_name_imports_from_renamed_package():
     assert result.stdout == "pinfold.workloads.hold_checker pinfold.verify.checker.search\n"
 
 
+def test_old_module_path_runs_as_a_program():
+    page = subprocess.check_output([sys.executable, "-m", "pinfold.lifecycle"], text=True)
+    assert page.startswith("# Group lifecycle")
+
+
 def test_missing_module_in_renamed_package_is_not_found():
     assert find_spec("pinfold.chaos.missing") is None

@@ -26,8 +26,8 @@ def test_adjacent_chunks_take_one_copy_and_a_damaged_one_is_read_again(monkeypat
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
         cache.store_chain(KEYS, [[chunk] for chunk in chunks], run=3)
         wait_until(lambda: cache.get_cache(KEYS[0]) and cache._loop.shared_memory, "it is mapped")
-        monkeypatch.setattr("pinfold.gil._Contention.until_s", float("inf"))
-        monkeypatch.setattr("pinfold.gil._KEPT_BYTES_PER_S", 0)
+        monkeypatch.setattr("pinfold.system.gil._Contention.until_s", float("inf"))
+        monkeypatch.setattr("pinfold.system.gil._KEPT_BYTES_PER_S", 0)
         monkeypatch.setattr(ctypes, "memmove", copy_and_damage_first)
         cache.get_into_many([(key, window[n * SIZE :][:SIZE]) for n, key in enumerate(KEYS)])
         assert sizes == [3 * SIZE, SIZE]

@@ -11,13 +11,13 @@ import pytest
 from attrs import evolve
 
 import pinfold
-from pinfold import gil
 from pinfold.client import calls, chains
 from pinfold.core.errors import PeerError
 from pinfold.core.requests import STREAM_OWNER, Acquire, Let, Read
 from pinfold.loops.streams.jobs import StreamJob
 from pinfold.loops.streams.node import CLIENT_STREAMS_MAX
 from pinfold.settings import keys
+from pinfold.system import gil
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Done, Handshake, Response, connect_stream

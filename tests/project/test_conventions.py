@@ -77,7 +77,7 @@ MULTI_MODULE_LIBRARIES = {
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
     "transformers": ("pinfold/engines/transformers.py", "pinfold/workloads/prompts.py"),
-    "transitions": ("pinfold/lifecycle.py", "pinfold/verify/course/"),
+    "transitions": ("pinfold/verify/lifecycle.py", "pinfold/verify/course/"),
     "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
     "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),
 }

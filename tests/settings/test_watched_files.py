@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from pinfold import watching
 from pinfold.backends.metadata.etcd_credentials import CredentialFile
 from pinfold.settings import keys
 from pinfold.settings.cells import CellFile
+from pinfold.system import watching
 
 LOG = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from pathlib import Path
 from attrs import define
 
 from pinfold.core.directory.records import table
-from pinfold.lifecycle import list_preconditions
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, world_names
 from pinfold.verify.coverage import list_precondition_names, record_coverage
+from pinfold.verify.lifecycle import list_preconditions
 from pinfold.verify.mutants.patching import Patcher
 from tests.support.machine_coverage import UNREACHABLE
 

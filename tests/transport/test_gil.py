@@ -6,8 +6,8 @@ from itertools import count
 import pytest
 import xxhash
 
-from pinfold import gil
 from pinfold.backends.checksums import MASK_63, compute_checksums
+from pinfold.system import gil
 from pinfold.transport.base import MIB
 
 

@@ -12,7 +12,7 @@ from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.core.effects import Instance
 from pinfold.core.ids import Tier, manifest_hash
-from pinfold.loans import Loan
+from pinfold.system.loans import Loan
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.channel import Channel
 from tests.support.zmq_harness import COPY

@@ -23,9 +23,9 @@ from pinfold import BadMachine, check_machine
 from pinfold.cli import main
 from pinfold.core.directory.records.table import TRANSITIONS
 from pinfold.core.ids import State
-from pinfold.lifecycle import build_lifecycle_machine
 from pinfold.verify.checker.world_file import worlds_folder
 from pinfold.verify.course.lessons import LESSONS, package_folder
+from pinfold.verify.lifecycle import build_lifecycle_machine
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
 

@@ -15,8 +15,8 @@ from typing import Final, cast
 from pinfold.core.errors import PeerError
 from pinfold.core.evolve import evolve
 from pinfold.core.requests import Blocks, NodeRefused, Payload, Read, Write
-from pinfold.gil import is_gil_contended
 from pinfold.loops.streams.transfers import Ending, IdleStream, Job, JobState, Transfer
+from pinfold.system.gil import is_gil_contended
 from pinfold.transport.base import LIMITS, MIB, BadBytes
 from pinfold.transport.buffers import allocate_buffer
 from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, split_into_pieces

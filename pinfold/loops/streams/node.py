@@ -33,7 +33,6 @@ from pinfold.core.requests import (
     Write,
     WriteAborted,
 )
-from pinfold.loans import LentBlock
 from pinfold.loops.broken_links import Ping
 from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
 from pinfold.loops.streams.fetches import StreamFetches
@@ -41,6 +40,7 @@ from pinfold.loops.streams.jobs import ThreadWorkers
 from pinfold.loops.streams.pool import CHECK_MS, StreamPool
 from pinfold.loops.streams.slots import NO_REPLY, GuardedSlots
 from pinfold.loops.streams.threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
+from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
 from pinfold.transport.channel import BadFrame
 from pinfold.transport.envelope import RunItem

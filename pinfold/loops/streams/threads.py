@@ -16,7 +16,7 @@ from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Peer
 from pinfold.core.limits import PRIORITIES
 from pinfold.core.requests import Blocks, EndWrite, NodeRefused, Read, Write
-from pinfold.loans import LentBlock
+from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, LIMITS, MIB, BadBytes, Oversize
 from pinfold.transport.buffers import flatten_buffers
 from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, split_into_pieces

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from pinfold import lifecycle
 from pinfold.core import effects
 from pinfold.core.directory import Directory
 from pinfold.core.directory.context import StepContext
@@ -41,6 +40,7 @@ from pinfold.core.directory.state import (
 from pinfold.core.errors import REFUSALS, InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer, Role, State
+from pinfold.verify import lifecycle
 from tests.support import oracle
 from tests.support.oracle import (
     NODE,
@@ -363,7 +363,7 @@ def test_reference_model_detects_omitted_precondition(monkeypatch: pytest.Monkey
 def test_lifecycle_spec_matches_transition_table() -> None:
     page = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
     assert page == lifecycle.format_lifecycle_page(), (
-        "run python -m pinfold.lifecycle > specs/lifecycle.md"
+        "run python -m pinfold.verify.lifecycle > specs/lifecycle.md"
     )
 
 

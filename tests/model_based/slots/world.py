@@ -16,7 +16,6 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve
 
-from pinfold import loans
 from pinfold.backends.tiers import dram, erasure
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core import events, orders, reports
@@ -31,6 +30,7 @@ from pinfold.loops.streams import jobs
 from pinfold.loops.streams import node as node_streams
 from pinfold.loops.streams import slots as stream_slots
 from pinfold.loops.streams import threads as stream_threads
+from pinfold.system import loans
 from pinfold.transport import channel, slab_writes, streams
 from pinfold.transport.base import LIMITS
 from pinfold.transport.envelope import StreamOffer

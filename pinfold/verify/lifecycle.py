@@ -1,6 +1,6 @@
 """The transition table (`core/directory/records/table.py`) as a page and a `transitions` machine.
 
-python -m pinfold.lifecycle > specs/lifecycle.md
+python -m pinfold.verify.lifecycle > specs/lifecycle.md
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ transition exists only for other roles, the reason is `StaleReport`.
 PAGE_INTRO: Final = """\
 # Group lifecycle
 
-Generated from `core/directory/records/table.py` by `python -m pinfold.lifecycle`. See also the
+Generated from `core/directory/records/table.py` by `python -m pinfold.verify.lifecycle`. See also the
 [glossary](glossary.md) and the [protocol](protocol.md).
 
 A transition maps a state, an event and a copy's role to the possible next states. Its preconditions
