@@ -81,7 +81,7 @@ if TYPE_CHECKING or IS_LINUX:
     from pinfold.client.keys import chain_keys
     from pinfold.client.loop import CallFailed, ConnectionEnded
     from pinfold.client.writer import Writer
-    from pinfold.local import LocalCache
+    from pinfold.embed.local import LocalCache
     from pinfold.settings.sources import ConfigError
     from pinfold.transport.base import MisuseError
     from pinfold.transport.released.regions import shared_buffer

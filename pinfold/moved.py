@@ -38,6 +38,7 @@ MOVED: Final = {
         "job": "workloads",
         "lifecycle": "verify.lifecycle",
         "loans": "system.loans",
+        "local": "embed.local",
         "platforms": "system.platforms",
         "watching": "system.watching",
     },
@@ -75,7 +76,11 @@ MOVED: Final = {
         "screen": "top",
         "shared": "common",
     },
-    "pinfold.client": {"filling": "futures", "nearby": "shared_memory"},
+    "pinfold.client": {
+        "exiting": "pinfold.embed.exiting",
+        "filling": "futures",
+        "nearby": "shared_memory",
+    },
     "pinfold.core": {"agreement": "audit", "chance": "prng"},
     "pinfold.core.client": {
         "ask": "simple_calls",
@@ -196,7 +201,10 @@ MOVED: Final = {
         "workload": "generator",
     },
 }
-"""For each current package, maps a module's old name to its current path below that package."""
+"""For each current package, maps a module's old name to its current path below that package.
+
+A module that has left the package has its full path.
+"""
 
 
 def resolve_moved_module_path(name: str) -> str:
@@ -204,8 +212,11 @@ def resolve_moved_module_path(name: str) -> str:
     parent, _, last = name.rpartition(".")
     if not parent:
         return name
+    if name in DEPRECATED:
+        return DEPRECATED[name]
     parent = resolve_moved_module_path(parent)
-    return DEPRECATED.get(name) or f"{parent}.{MOVED.get(parent, {}).get(last, last)}"
+    path = MOVED.get(parent, {}).get(last, last)
+    return path if path.startswith("pinfold.") else f"{parent}.{path}"
 
 
 class AliasFinder:

@@ -9,9 +9,9 @@ import pytest
 
 from pinfold import CallFailed, Key, Layout
 from pinfold.core.ids import group_id
+from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks, count_chunk_blocks
 from pinfold.engines.inventory import Entry, Inventory
-from pinfold.local import LocalCache
 from tests.support.engine_cluster import make_engines_connect_to_cache, raise_deadline_reached
 from tests.support.processes import wait_until
 

@@ -11,11 +11,11 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 import torch
 
 from pinfold import Key, Layout
+from pinfold.embed.local import LocalCache
 from pinfold.engines import gil_limit, loads
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.jobs import Job
 from pinfold.engines.paged import CpuCopier, Piece, TransferWindow
-from pinfold.local import LocalCache
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.processes import wait_until
 

@@ -18,7 +18,7 @@ from torch import Tensor
 import pinfold
 from benchmarks.toy import ToyTransformer
 from pinfold.core.ids import Key, Layout, Tier
-from pinfold.local import LocalCache
+from pinfold.embed.local import LocalCache
 from tests.support.processes import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pinfold.local import LocalCache
+from pinfold.embed.local import LocalCache
 from tests.engines.helpers import require_engine
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.processes import WAIT_S, wait_until

@@ -9,8 +9,8 @@ import pytest
 from pinfold import CallFailed
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
+from pinfold.embed.local import LocalCache
 from pinfold.engines import chunks
-from pinfold.local import LocalCache
 
 
 class SharedConnection:

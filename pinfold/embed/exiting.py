@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, cast
 from pinfold.client.loop import Loop
 
 if TYPE_CHECKING:
-    from pinfold.local import _LocalWire
+    from pinfold.embed.local import _LocalWire
 
 THREAD_NAME: Final = "pinfold-exit"
 

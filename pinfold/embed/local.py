@@ -31,7 +31,6 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
-from pinfold.client.exiting import flush_at_exit
 from pinfold.client.options import ClientOptions
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -42,6 +41,7 @@ from pinfold.core.events import PeerUnreachable, TierWithdrawn
 from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
+from pinfold.embed.exiting import flush_at_exit
 from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
