@@ -105,7 +105,7 @@ def compare(workload: str, layout: str, capacity: int) -> bool:
         "node.heartbeat": f"{REPORT_MS}ms",
     }
     with (
-        patch("pinfold.loops.client.READ_REPORT_MS", REPORT_MS),
+        patch("pinfold.loops.client.loop.READ_REPORT_MS", REPORT_MS),
         LocalCluster(ClusterOptions(("n1",), values=settings, stores=())) as cluster,
         start_modelless_engine(model, endpoint=cluster.endpoint) as engine,
         record_lookups() as lookups,

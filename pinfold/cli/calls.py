@@ -21,7 +21,7 @@ from pinfold.core.commands import Status
 from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
-from pinfold.loops.client import CallFuture
+from pinfold.loops.client.loop import CallFuture
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import ConfigError
 from pinfold.transport.keys import make_client_identity

@@ -23,7 +23,7 @@ MEANINGS: Final = {
 
 MODULES: Final = (
     "pinfold.core.errors",
-    "pinfold.loops.future",
+    "pinfold.loops.client.future",
     "pinfold.settings.sources",
     "pinfold.settings.keys",
     "pinfold.backends.base",

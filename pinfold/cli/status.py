@@ -35,8 +35,8 @@ from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.reports import TierFill
 from pinfold.loops.broken_links import list_broken_links
-from pinfold.loops.client import CallFailed
-from pinfold.loops.hit_curve import compute_estimated_hit_rates
+from pinfold.loops.client.loop import CallFailed
+from pinfold.loops.directory.hit_curve import compute_estimated_hit_rates
 from pinfold.loops.ignored_files import list_ignored_files
 from pinfold.loops.stats import SSD_FILE_SLOTS, TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters

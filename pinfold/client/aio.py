@@ -37,7 +37,7 @@ from pinfold.client.writer import WRITE_WINDOW, Writer
 from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.ids import Key, Tier
-from pinfold.loops.client import CallFailed, CallFuture, LoopWire
+from pinfold.loops.client.loop import CallFailed, CallFuture, LoopWire
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from pinfold.client.loop import clock_ms
 from pinfold.core.client.calls import Failed, GetChunks, GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.state import ClientConfig
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 
 T = TypeVar("T")
 LOAD_CHUNKS_MAX: Final = 128

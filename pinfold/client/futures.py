@@ -10,7 +10,7 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any
 
-from pinfold.loops.future import CallFuture
+from pinfold.loops.client.future import CallFuture
 from pinfold.loops.interrupts import run_to_completion
 
 

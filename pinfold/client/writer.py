@@ -13,7 +13,7 @@ from pinfold.core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, 
 from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.commands import Spec, Unpin
 from pinfold.core.requests import AbortWrite
-from pinfold.loops.client import CallFailed, CallFuture, ConnectionEnded
+from pinfold.loops.client.loop import CallFailed, CallFuture, ConnectionEnded
 from pinfold.loops.interrupts import wait_for_all
 
 WRITE_WINDOW: Final = 64

@@ -7,7 +7,7 @@ from pinfold.embed.endpoint import Endpoint, EndpointStopped, ServingThread, dec
 from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import DictStore, DirectoryEndpoint, NodeEndpoint
 from pinfold.embed.views import PoolView
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 
 __all__ = [
     "AsyncReservation",

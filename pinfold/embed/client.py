@@ -25,7 +25,7 @@ from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped
 from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import NodeEndpoint
 from pinfold.embed.views import make_failure
-from pinfold.loops.future import CallFailed, CallFuture
+from pinfold.loops.client.future import CallFailed, CallFuture
 from pinfold.transport.base import MisuseError
 from pinfold.transport.released.wires import LoopWire
 

@@ -42,10 +42,10 @@ from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
 from pinfold.embed.exiting import flush_at_exit
-from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.node.loop import NodeLoop
 from pinfold.metrics.traces import make_tracer
 from pinfold.settings.plugins import choose_disk_opener
 from pinfold.settings.sources import load

@@ -29,9 +29,9 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.embed.endpoint import DIRECTORY, Endpoint
 from pinfold.embed.views import VIEW_OWNER, PoolGuards, PoolView
-from pinfold.loops.directory import DirectoryLoop, Limits, ShardIdentity
+from pinfold.loops.directory.loop import DirectoryLoop, Limits, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.node.loop import NodeLoop
 
 
 class DictStore(dict[bytes, bytes]):

@@ -20,9 +20,9 @@ from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Acquire, NodeRefused
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.loops.interrupts import InterruptibleFuture, run_to_completion
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.node.loop import NodeLoop
 from pinfold.transport.base import MisuseError
 
 VIEW_OWNER: Final = "view:"

@@ -29,7 +29,7 @@ from pinfold.core.selection import MODEL_LABEL
 from pinfold.engines.data_path import describe_data_path, log_data_path
 from pinfold.engines.health import Health as Health
 from pinfold.engines.outage import KnownChunks
-from pinfold.loops.client import CallFailed
+from pinfold.loops.client.loop import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 

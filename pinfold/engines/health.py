@@ -8,7 +8,7 @@ from threading import Lock
 from time import monotonic
 from typing import Final
 
-from pinfold.loops.client import CallFailed
+from pinfold.loops.client.loop import CallFailed
 
 NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable", "BreakerOpen"})
 MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})

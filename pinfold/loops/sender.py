@@ -10,7 +10,7 @@ from pinfold.loops.logs import Log
 from pinfold.transport.base import MisuseError
 
 if TYPE_CHECKING:
-    from pinfold.loops.streams.node import NodeStreams
+    from pinfold.loops.node.streams import NodeStreams
 
 
 class StreamRouter:

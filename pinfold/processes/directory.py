@@ -1,4 +1,4 @@
-"""The directory process: the loop of `pinfold/loops/directory.py`, with LMDB and a ZeroMQ
+"""The directory process: the loop of `pinfold/loops/directory/`, with LMDB and a ZeroMQ
 transport.
 
 With in-memory metadata, the LMDB store holds no records.
@@ -27,7 +27,7 @@ from pinfold.core.directory.recovery.restoration import is_restored_term, starti
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
 from pinfold.core.limits import TenantLimits
-from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.ignored_files import make_file_counters
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles

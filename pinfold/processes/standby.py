@@ -37,7 +37,7 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits
 from pinfold.loops.broken_links import make_link_counters
-from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.ignored_files import PROBLEM_CHARS_MAX, make_file_counters
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles

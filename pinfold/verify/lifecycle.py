@@ -119,8 +119,8 @@ transition exists only for other roles, the reason is `StaleReport`.
 PAGE_INTRO: Final = """\
 # Group lifecycle
 
-Generated from `core/directory/records/table.py` by `python -m pinfold.verify.lifecycle`. See also the
-[glossary](glossary.md) and the [protocol](protocol.md).
+Generated from `core/directory/records/table.py` by `python -m pinfold.verify.lifecycle`. See also
+the [glossary](glossary.md) and the [protocol](protocol.md).
 
 A transition maps a state, an event and a copy's role to the possible next states. Its preconditions
 (checks) are evaluated in order. The first that fails determines the refusal, and nothing changes

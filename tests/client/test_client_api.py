@@ -326,7 +326,7 @@ def test_close_ends_the_session_and_releases_holds() -> None:
 
 def test_closing_an_unused_connection_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     """The close does not wait for the client thread's poll to time out."""
-    monkeypatch.setattr("pinfold.loops.client.POLL_MS_MAX", 60_000)
+    monkeypatch.setattr("pinfold.loops.client.loop.POLL_MS_MAX", 60_000)
     harness = ConnectionHarness()
     started = time.monotonic()
     harness.cache.close(timeout_ms=60_000)

@@ -120,7 +120,7 @@ def test_interrupted_put_many_waits_for_its_calls_to_end(
         raise KeyboardInterrupt
 
     harness.wire.silent = True
-    monkeypatch.setattr("pinfold.loops.callers.Caller.work_until_done", record_calls)
+    monkeypatch.setattr("pinfold.loops.streams.callers.Caller.work_until_done", record_calls)
     monkeypatch.setattr(harness.cache._loop, "wait", raise_interrupt)
     monkeypatch.setattr(
         harness.cache._loop, "abandon_call", lambda future: Timer(0.05, abandon, (future,)).start()

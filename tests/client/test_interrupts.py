@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 
 import pinfold
-from pinfold.loops.future import CallFuture
+from pinfold.loops.client.future import CallFuture
 from tests.support.processes import make_default_cluster, wait_until
 
 # Python drops an interrupt that arrives in a finalizer.

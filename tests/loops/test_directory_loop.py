@@ -27,7 +27,7 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory import RESTART_PAUSE_MS, DirectoryLoop, ShardIdentity
+from pinfold.loops.directory.loop import RESTART_PAUSE_MS, DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import make_log
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem

@@ -12,7 +12,7 @@ from pinfold.core.events import Tick
 from pinfold.core.ids import Tier
 from pinfold.core.node import Node
 from pinfold.core.requests import Read, Write
-from pinfold.loops.flow_control import READ_BUFFER_BYTES, WRITE_BUFFER_BYTES, FlowControl
+from pinfold.loops.node.flow_control import READ_BUFFER_BYTES, WRITE_BUFFER_BYTES, FlowControl
 from pinfold.settings.sources import load
 from tests.support.zmq_harness import (
     COPY,

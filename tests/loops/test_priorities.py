@@ -18,9 +18,9 @@ from pinfold.core.node.state import Copy, OpKind, StorageOp
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Read, Write
-from pinfold.loops.flow_control import FlowControl
-from pinfold.loops.isolation import TenantIsolation
-from pinfold.loops.streams import threads as stream_threads
+from pinfold.loops.node import stream_threads
+from pinfold.loops.node.flow_control import FlowControl
+from pinfold.loops.node.isolation import TenantIsolation
 from pinfold.settings.sources import load
 from tests.support.executor_harness import (
     make_ssd_write,

@@ -15,7 +15,7 @@ from pinfold.core.answers import SessionOpened
 from pinfold.core.commands import OpenSession
 from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
 from pinfold.core.effects import SESSIONS
-from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.directory.loop import DirectoryLoop
 from pinfold.loops.logs import Log
 from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.trace import Trace

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.core import client
-from pinfold.loops.future import WAIT_DESCRIPTIONS, make_timeout_message_readable
+from pinfold.loops.client.future import WAIT_DESCRIPTIONS, make_timeout_message_readable
 
 SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
 

@@ -8,7 +8,7 @@ import pytest
 
 import pinfold
 from pinfold.core.ids import group_id
-from pinfold.loops.hit_curve import FACTORS, HitCurve, compute_estimated_hit_rates
+from pinfold.loops.directory.hit_curve import FACTORS, HitCurve, compute_estimated_hit_rates
 from pinfold.metrics import METRICS
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.processes import make_cli_runner, read_counters

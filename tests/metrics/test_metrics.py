@@ -28,8 +28,8 @@ from pinfold.core import commands, orders, reports
 from pinfold.core.driver import Driver
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Key, Layout, NodeName, Peer, Tier
 from pinfold.loops.broken_links import make_link_counters
-from pinfold.loops.directory import Limits
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.directory.loop import Limits
+from pinfold.loops.node.loop import NodeLoop
 from pinfold.loops.stats import count_samples, extract_histograms
 from pinfold.metrics import METRICS, ProcessCounters
 from pinfold.metrics.endpoint import CONNECTIONS_MAX, CannotListen, MetricsEndpoint

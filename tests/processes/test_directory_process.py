@@ -26,7 +26,11 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory import RESTART_PAUSE_MS, UNSTORED_PAUSE_MS, is_exempt_from_shedding
+from pinfold.loops.directory.loop import (
+    RESTART_PAUSE_MS,
+    UNSTORED_PAUSE_MS,
+    is_exempt_from_shedding,
+)
 from pinfold.loops.logs import make_log
 from pinfold.loops.stats import count_samples, extract_histograms
 from pinfold.metrics.endpoint import CannotListen

@@ -25,9 +25,9 @@ from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node.tiering import list_memory_only_copies
 from pinfold.core.reports import Condition
-from pinfold.loops import node as node_loop
 from pinfold.loops.logs import make_log
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.node import loop as node_loop
+from pinfold.loops.node.loop import NodeLoop
 from pinfold.processes import node
 from pinfold.processes.node import NodeProcess
 from pinfold.processes.serving import ProcessHost, raise_open_file_limit

@@ -14,7 +14,7 @@ from pinfold.core.node.state import Copy
 from pinfold.core.plain import INT_MAX
 from pinfold.core.reports import Condition
 from pinfold.loops.logs import RATE_LIMIT_COUNT, Log, make_log
-from pinfold.loops.node import SILENCE_MS, NodeLoop
+from pinfold.loops.node.loop import SILENCE_MS, NodeLoop
 from pinfold.loops.roles import Roles
 from pinfold.processes.node import NodeProcess
 from pinfold.processes.serving import ProcessHost

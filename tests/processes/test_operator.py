@@ -24,7 +24,7 @@ from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
 from pinfold.core.effects import Instance, ListStore, ReleaseInstance
 from pinfold.core.ids import CopyId
-from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.directory.loop import DirectoryLoop
 from pinfold.loops.logs import make_log
 from pinfold.processes.cluster import LocalCluster
 from pinfold.settings.keys import make_key, read_allowlist

@@ -107,7 +107,7 @@ def test_puts_avoid_a_node_behind_a_slow_link(cluster):
 @pytest.mark.parametrize("has_detector", [False, True])
 def test_puts_avoid_all_nodes_that_the_client_cannot_reach(cluster, monkeypatch, has_detector):
     if not has_detector:  # as with a custom transport
-        monkeypatch.setattr("pinfold.loops.client.LinkDetector", lambda _: None)
+        monkeypatch.setattr("pinfold.loops.client.loop.LinkDetector", lambda _: None)
     cache = cluster.connect("rack1", node_attempt_ms=200)
     with cluster.partition("rack1", ["n2", "n3"]):
         assert [node_of(cache, put_group(cache, node=node)) for node in ("n2", "n3")] == [

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pinfold import Tier
-from pinfold.loops.streams.client import JOBS_PER_NODE_MAX
+from pinfold.loops.client.streams import JOBS_PER_NODE_MAX
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import MIB

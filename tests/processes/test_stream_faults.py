@@ -17,8 +17,8 @@ import pinfold
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import NO_COPY
 from pinfold.core.requests import Read, Write
+from pinfold.loops.node.streams import CLIENT_STREAMS_MAX
 from pinfold.loops.streams import jobs
-from pinfold.loops.streams.node import CLIENT_STREAMS_MAX
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport import streams
 from pinfold.transport.base import KIB, MIB

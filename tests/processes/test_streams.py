@@ -14,8 +14,8 @@ import pinfold
 from pinfold.client import calls, chains
 from pinfold.core.errors import PeerError
 from pinfold.core.requests import STREAM_OWNER, Acquire, Let, Read
+from pinfold.loops.node.streams import CLIENT_STREAMS_MAX
 from pinfold.loops.streams.jobs import StreamJob
-from pinfold.loops.streams.node import CLIENT_STREAMS_MAX
 from pinfold.settings import keys
 from pinfold.system import gil
 from pinfold.transport.base import KIB, LIMITS, MIB

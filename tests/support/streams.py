@@ -22,11 +22,11 @@ from tests.support.processes import LONG_LEASE, read_counters
 
 NUMBERS = count()
 WAIT_FOR_RESERVATIONS = """
-from pinfold.loops.flow_control import SLOT_WAIT_MS
+from pinfold.loops.node.flow_control import SLOT_WAIT_MS
 SLOT_WAIT_MS["copy_known"] = 5_000
 """
 WAIT_FOR_STALLED_WRITERS = """
-from pinfold.loops.streams import threads
+from pinfold.loops.node import stream_threads as threads
 threads.STALL_S = 600
 """
 

@@ -10,7 +10,7 @@ from pinfold.core.client import rpc
 from pinfold.core.directory import Directory
 from pinfold.core.directory.handlers import pinning, runs
 from pinfold.core.node import Node
-from pinfold.loops import node as node_loop
+from pinfold.loops.node import loop as node_loop
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.simulator.config import ClusterShape

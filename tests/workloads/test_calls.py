@@ -5,7 +5,7 @@ import time
 
 from pinfold.core.client.calls import GetGroup
 from pinfold.core.ids import GroupId
-from pinfold.loops.future import CallFuture
+from pinfold.loops.client.future import CallFuture
 from pinfold.workloads.calls import Caller
 
 

@@ -2,7 +2,7 @@
 
 A node accepts data only for a reserved copy, so pacing `Create` limits writes on all nodes and
 connections, and a waiting put occupies neither space nor buffers. Reads bypass the directory, so
-nodes throttle them (`pinfold/loops/isolation.py`).
+nodes throttle them (`pinfold/loops/node/isolation.py`).
 
 A directory reads a site's `limits.json` only when it creates its metadata store. If it has
 `admin.key`, it also queries the other cells, and the most common value applies.

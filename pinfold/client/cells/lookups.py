@@ -27,7 +27,7 @@ from pinfold.core.client.calls import Ask, Do, Done
 from pinfold.core.commands import Locate, PinPrefix
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, HoldId, Reason
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 
 CellOfGroup = Mapping[GroupId, Cell | None]
 

@@ -27,10 +27,10 @@ from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
-from pinfold.loops.callers import WAITING_CALLER
-from pinfold.loops.client import CallFuture, ConnectionEnded, LoopWire
-from pinfold.loops.future import check_timeout
+from pinfold.loops.client.future import check_timeout
+from pinfold.loops.client.loop import CallFuture, ConnectionEnded, LoopWire
 from pinfold.loops.interrupts import can_be_interrupted
+from pinfold.loops.streams.callers import WAITING_CALLER
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import CellFile, Cells, find_cell, open_cell_file, parse_cell_endpoints
 from pinfold.transport.base import SharedMappings

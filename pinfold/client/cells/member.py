@@ -9,8 +9,8 @@ from pinfold.client.cells.labels import LabelStripper, ResultLabels
 from pinfold.client.loop import Loop
 from pinfold.core.client.calls import Done
 from pinfold.core.client.state import ClientConfig
-from pinfold.loops.client import LoopWire
-from pinfold.loops.future import CallFailed, CallFuture
+from pinfold.loops.client.future import CallFailed, CallFuture
+from pinfold.loops.client.loop import LoopWire
 
 
 class _LabelingFuture(CallFuture):

@@ -19,7 +19,7 @@ from pinfold.client.cells.steps import CellOutcome, Plan, Probe, TimedOp
 from pinfold.client.loop import clock_ms
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Done, Op
-from pinfold.loops.client import (
+from pinfold.loops.client.loop import (
     CallFailed,
     CallFuture,
     make_ops_to_release_result_holds,

@@ -15,7 +15,7 @@ from pinfold.core.client.calls import Done, Failed
 from pinfold.core.client.routes import UNREACHABLE_REASONS, UNREADABLE_REASONS
 from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.ids import GroupId, State
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 
 
 class Probe(NamedTuple):

@@ -12,8 +12,8 @@ from attrs import define, frozen
 from pinfold.core.client.calls import CallId
 from pinfold.core.ids import Peer
 from pinfold.core.requests import Blocks, NodeRefused, Read, Write
-from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempt
+from pinfold.loops.streams.callers import Caller
 from pinfold.transport.interface import StreamAddress
 
 BLOCKED_MS: Final = 250

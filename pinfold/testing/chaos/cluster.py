@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 
 from pinfold.client import Connection, connect, make_zmq_wire
 from pinfold.core.answers import StatusReport
-from pinfold.loops.client import LoopWire
+from pinfold.loops.client.loop import LoopWire
 from pinfold.loops.roles import ADMIN
 from pinfold.metrics import ProcessCounters
 from pinfold.processes import probe

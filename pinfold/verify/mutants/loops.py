@@ -11,7 +11,9 @@ from pinfold.core.answers import KeptAlive
 from pinfold.core.directory.handlers import sessions
 from pinfold.core.driver import Driver, Outcome
 from pinfold.core.effects import RESTORED
-from pinfold.loops import client, directory, node
+from pinfold.loops.client import loop as client
+from pinfold.loops.directory import loop as directory
+from pinfold.loops.node import loop as node
 from pinfold.verify.mutants.declaration import declare_mutant
 from pinfold.verify.mutants.patching import Patcher
 

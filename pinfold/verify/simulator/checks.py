@@ -15,7 +15,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.node.invariants import check_node
 from pinfold.core.node.state import Stage
 from pinfold.core.reports import Heartbeat
-from pinfold.loops.directory import DirectoryLoop
+from pinfold.loops.directory.loop import DirectoryLoop
 from pinfold.verify.promises import observe
 from pinfold.verify.reference import Reference
 from pinfold.verify.reference.state import Host

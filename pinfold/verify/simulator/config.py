@@ -17,7 +17,8 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.core.prng import GAMMA, splitmix64
-from pinfold.loops import directory, node
+from pinfold.loops.directory import loop as directory
+from pinfold.loops.node import loop as node
 from pinfold.transport.inproc import NO_FAULTS, Faults
 
 DIRECTORY = Peer("directory/0")

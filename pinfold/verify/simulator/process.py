@@ -17,7 +17,7 @@ from pinfold.core.effects import ListStore, Transfer
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, PeerUnreachable
 from pinfold.core.ids import Peer, Tier
-from pinfold.loops.health import find_storage_medium
+from pinfold.loops.node.health import find_storage_medium
 from pinfold.transport.base import Counters, Problem, RequestTooLarge
 from pinfold.transport.inproc import Port
 from pinfold.transport.interface import Transport

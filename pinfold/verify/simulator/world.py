@@ -30,10 +30,10 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Tier
 from pinfold.core.node import Node
-from pinfold.loops.client import CallFailed, ClientLoop
-from pinfold.loops.directory import DirectoryLoop, ShardIdentity
+from pinfold.loops.client.loop import CallFailed, ClientLoop
+from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import LEVELS
-from pinfold.loops.node import NodeLoop
+from pinfold.loops.node.loop import NodeLoop
 from pinfold.loops.roles import Roles
 from pinfold.transport.inproc import Faults, InprocWire
 from pinfold.verify.history.record import Recorder

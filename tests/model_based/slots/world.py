@@ -24,12 +24,10 @@ from pinfold.core.ids import SLOT_BYTES, CopyId, Key, Layout, Tier, group_id, ma
 from pinfold.core.node import Node
 from pinfold.core.node.state import TierRoom
 from pinfold.core.requests import STREAM_OWNER, Read, Write, WriteEnded
-from pinfold.loops import flow_control
+from pinfold.loops.node import flow_control, stream_slots, stream_threads
+from pinfold.loops.node import streams as node_streams
 from pinfold.loops.sender import StreamRouter
 from pinfold.loops.streams import jobs
-from pinfold.loops.streams import node as node_streams
-from pinfold.loops.streams import slots as stream_slots
-from pinfold.loops.streams import threads as stream_threads
 from pinfold.system import loans
 from pinfold.transport import channel, slab_writes, streams
 from pinfold.transport.base import LIMITS

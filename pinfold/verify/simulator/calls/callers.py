@@ -12,7 +12,7 @@ from attrs import define
 from pinfold.client.connection import Connection
 from pinfold.core.answers import Described, HoldLine
 from pinfold.core.ids import WRITING, GroupId, Key, group_id
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import list_readable, require
 from pinfold.verify.simulator.calls.model import CallModel, Fault, Hold, Value, get_reason
 from pinfold.verify.simulator.calls.prompts import STORE, format_key

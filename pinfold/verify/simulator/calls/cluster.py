@@ -17,7 +17,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Tier
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
-from pinfold.loops.future import CallFuture
+from pinfold.loops.client.future import CallFuture
 from pinfold.transport.inproc import NO_FAULTS, Faults
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import CLIENTS

@@ -8,7 +8,7 @@ from typing import Final
 from unittest.mock import patch
 
 from pinfold.client import batches
-from pinfold.loops import windows
+from pinfold.loops.client import windows
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.cluster import VirtualCluster

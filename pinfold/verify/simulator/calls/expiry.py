@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core.ids import Key, Layout
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import BACKGROUND_MS, Callers
 from pinfold.verify.simulator.calls.prompts import TENANT, make_content

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from attrs import define, field
 
 from pinfold.core.ids import HoldId, HoldKind, Key
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.prompts import NODES, STORE, Content, format_key
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from pinfold.client.device import choose_checksum
 from pinfold.client.writer import Writer
 from pinfold.core.ids import GroupId, Key, Tier, group_id
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import CLIENTS, Callers, list_places, strip_cell
 from pinfold.verify.simulator.calls.model import Fault, Put, Value

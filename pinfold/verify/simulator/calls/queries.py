@@ -7,7 +7,7 @@ from typing import Any, Final
 from pinfold.client.advice import POLICIES, Advice, Costs, Worker
 from pinfold.core.answers import Described
 from pinfold.core.ids import GroupId, Key, group_id
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers, strip_cell
 from pinfold.verify.simulator.calls.prompts import (

@@ -10,7 +10,7 @@ from typing import Any, Final
 from pinfold.core.answers import Route
 from pinfold.core.client.state import Degradation
 from pinfold.core.ids import NO_COPY, HoldKind, Key, MovePolicy, group_id
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.model import MISSES, Hold, get_reason

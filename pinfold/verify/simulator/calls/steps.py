@@ -19,7 +19,7 @@ from pinfold.core.ids import (
     Key,
     group_id,
 )
-from pinfold.loops.future import CallFailed
+from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls import expiry, puts, queries, reads
 from pinfold.verify.simulator.calls.callers import (

@@ -32,11 +32,11 @@ from pinfold.core.node import COMPLETION_HANDLERS, HANDLERS, Node
 from pinfold.core.node.state import find_spec
 from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.loops.broken_links import make_link_counters
-from pinfold.loops.health import FailureDetector
 from pinfold.loops.host import POLL_MS_MAX, Host
-from pinfold.loops.isolation import TenantIsolation
 from pinfold.loops.leader import LeaderWire
 from pinfold.loops.logs import Log
+from pinfold.loops.node.health import FailureDetector
+from pinfold.loops.node.isolation import TenantIsolation
 from pinfold.loops.roles import Roles
 from pinfold.loops.sender import ReportBatcher, StreamRouter
 from pinfold.loops.stats import (
@@ -49,8 +49,8 @@ from pinfold.loops.stats import (
 from pinfold.transport.base import PolledWire
 
 if TYPE_CHECKING:
-    from pinfold.loops.flow_control import FlowControl
-    from pinfold.loops.streams.node import NodeStreams
+    from pinfold.loops.node.flow_control import FlowControl
+    from pinfold.loops.node.streams import NodeStreams
 
 IO_ROUNDS_MAX: Final = 64
 """Maximum rounds of submitting storage I/O and polling its completions, between network polls."""

@@ -34,12 +34,12 @@ from pinfold.core.requests import (
     WriteAborted,
 )
 from pinfold.loops.broken_links import Ping
-from pinfold.loops.flow_control import CLIENT_BUFFER_BYTES, FlowControl
-from pinfold.loops.streams.fetches import StreamFetches
+from pinfold.loops.node.fetches import StreamFetches
+from pinfold.loops.node.flow_control import CLIENT_BUFFER_BYTES, FlowControl
+from pinfold.loops.node.stream_slots import NO_REPLY, GuardedSlots
+from pinfold.loops.node.stream_threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
 from pinfold.loops.streams.jobs import ThreadWorkers
 from pinfold.loops.streams.pool import CHECK_MS, StreamPool
-from pinfold.loops.streams.slots import NO_REPLY, GuardedSlots
-from pinfold.loops.streams.threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
 from pinfold.transport.channel import BadFrame

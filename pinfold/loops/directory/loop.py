@@ -47,7 +47,7 @@ from pinfold.loops.broken_links import (
     iter_node_links,
     make_link_counters,
 )
-from pinfold.loops.hit_curve import HitCurve
+from pinfold.loops.directory.hit_curve import HitCurve
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles

@@ -20,8 +20,8 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import Blocks, NodeRefused, Read, Write
 from pinfold.loops.broken_links import Ping
-from pinfold.loops.callers import Caller
 from pinfold.loops.reads import ReadAttempts
+from pinfold.loops.streams.callers import Caller
 from pinfold.loops.streams.pool import StreamPool
 from pinfold.loops.streams.transfers import Ending, Job, JobState, Outcome, Transfer, Workers
 from pinfold.transport.base import BATCH_REQUESTS_MAX, PolledWire

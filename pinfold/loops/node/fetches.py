@@ -14,10 +14,10 @@ from pinfold.core.ids import Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy, make_block_mask
 from pinfold.core.requests import Blocks, NodeRefused, Payload, Read
+from pinfold.loops.node.stream_slots import GuardedSlots
+from pinfold.loops.node.stream_threads import Round
 from pinfold.loops.reads import ReadAttempt
 from pinfold.loops.streams.pool import StreamPool
-from pinfold.loops.streams.slots import GuardedSlots
-from pinfold.loops.streams.threads import Round
 from pinfold.loops.streams.transfers import Ending, Job, Transfer
 from pinfold.transport.base import BATCH_REQUESTS_MAX
 from pinfold.transport.interface import StreamSource

@@ -53,16 +53,16 @@ from pinfold.core.events import ClientMessage, PeerReturned, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, Peer
 from pinfold.core.requests import AbortWrite, Blocks, HaveRead, Read, Write
-from pinfold.loops.callers import WAITING_CALLER, Caller
-from pinfold.loops.future import CallFailed as CallFailed
-from pinfold.loops.future import CallFuture as CallFuture
-from pinfold.loops.future import ConnectionEnded as ConnectionEnded
-from pinfold.loops.future import check_timeout, make_timeout_message_readable
+from pinfold.loops.client.future import CallFailed as CallFailed
+from pinfold.loops.client.future import CallFuture as CallFuture
+from pinfold.loops.client.future import ConnectionEnded as ConnectionEnded
+from pinfold.loops.client.future import check_timeout, make_timeout_message_readable
+from pinfold.loops.client.reachability import LinkDetector
+from pinfold.loops.client.windows import BatchWindows, LongBatch, does_batch_exceed_in_flight_limit
 from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.leader import LeaderWire
-from pinfold.loops.reachability import LinkDetector
+from pinfold.loops.streams.callers import WAITING_CALLER, Caller
 from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
-from pinfold.loops.windows import BatchWindows, LongBatch, does_batch_exceed_in_flight_limit
 from pinfold.transport.base import (
     MisuseError,
     Problem,
@@ -76,7 +76,7 @@ from pinfold.transport.released.wires import LoopWire as LoopWire
 from pinfold.transport.released.wires import adapt_wire
 
 if TYPE_CHECKING:
-    from pinfold.loops.streams.client import ClientStreams
+    from pinfold.loops.client.streams import ClientStreams
     from pinfold.loops.streams.transfers import Workers
 
 STREAM_LOG: Final = logging.getLogger("pinfold.loops.client_streams")
@@ -167,7 +167,7 @@ class ClientLoop:
     def use_streams(
         self, source: StreamSource, workers: Workers, warn: Callable[[str], None]
     ) -> None:
-        from pinfold.loops.streams.client import ClientStreams
+        from pinfold.loops.client.streams import ClientStreams
 
         self._streams = ClientStreams(
             self.machine,

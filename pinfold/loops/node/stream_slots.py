@@ -19,7 +19,7 @@ from pinfold.core.node.io import has_invalid_blocks
 from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
 from pinfold.core.requests import STREAM_OWNER, Acquire, Payload
-from pinfold.loops.streams.threads import Round
+from pinfold.loops.node.stream_threads import Round
 from pinfold.transport.envelope import RunItem
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from pinfold.core.node import Node
 from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.state import OpKind, find_readable_instance, find_relay, find_spec
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
-from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
-from pinfold.loops.relay_queue import RelayQueue
+from pinfold.loops.node.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
+from pinfold.loops.node.relay_queue import RelayQueue
 from pinfold.transport.base import MIB, Destination
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
