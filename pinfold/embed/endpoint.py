@@ -13,7 +13,6 @@ from queue import Empty, SimpleQueue
 from threading import Thread, current_thread
 from typing import Any, Final, Self
 
-from pinfold.backends.metadata.records import add_checksum, verify_checksum
 from pinfold.client.aio import _await_shielded
 from pinfold.core.driver import Driver
 from pinfold.core.errors import PeerError, WorldError
@@ -28,7 +27,6 @@ from pinfold.transport.base import (
     Oversize,
     RequestTooLarge,
 )
-from pinfold.transport.codec import decode_message, encode_message
 
 DIRECTORY: Final = "directory"
 INBOX_MAX: Final = 65_536
@@ -42,6 +40,10 @@ class EndpointStopped(WorldError):
 
 def encode(message: Any, source: str, target: str) -> bytes:
     """Encode a message with its payload, and a checksum that also covers `target`."""
+    # These need msgspec, without which this package must import for `LocalCache`.
+    from pinfold.backends.metadata.records import add_checksum
+    from pinfold.transport.codec import encode_message
+
     with suppress(Oversize):
         frame, *payload = encode_message(message, source, limits=LIMITS)
         if not payload:
@@ -51,6 +53,9 @@ def encode(message: Any, source: str, target: str) -> bytes:
 
 def decode(data: bytes, target: str) -> tuple[str, Any]:
     """Return the source and the message. Raises `PeerError` for damaged or misdirected bytes."""
+    from pinfold.backends.metadata.records import verify_checksum
+    from pinfold.transport.codec import decode_message
+
     frame = verify_checksum(target.encode(), data)
     if frame is None:
         raise BadBytes(f"the message is damaged, or not for {target}")
