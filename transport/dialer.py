@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import (
     CannotConnect,
     IdentityTaken,
@@ -31,7 +32,6 @@ from pinfold.transport.interface import Connections, StreamAddress, StreamSource
 from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.local_sockets import describe_own_socket
-from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
 from pinfold.transport.reactor import ConnectionKey, Reactor
 from pinfold.transport.resolver import DnsLookup, Resolver

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.core.ids import Peer
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import (
     LIMITS,
     CannotBind,
@@ -44,7 +45,6 @@ from pinfold.transport.envelope import (
 from pinfold.transport.keys import Allowlist, KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import LinkState
 from pinfold.transport.local_sockets import SocketFile, describe_own_socket, read_peer_user
-from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import (
     PART_HEADER_BYTES,
     InboundLink,

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from abc import abstractmethod
 from collections import deque
 from contextlib import suppress
@@ -32,10 +31,6 @@ from pinfold.transport.codec import encode_envelope
 from pinfold.transport.envelope import USER_INPUT_TYPES, VERSION
 from pinfold.transport.interface import Transport
 from pinfold.transport.queues import OutgoingFrame, build_payload_frames
-
-
-def monotonic_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 class PolledBase(Transport):

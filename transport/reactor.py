@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import (
     BadBytes,
     IdentityTaken,
@@ -19,7 +20,7 @@ from pinfold.transport.base import (
 from pinfold.transport.codec import decode_envelope, make_version_error, split_batch
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import MAGIC, VERSION, Envelope
-from pinfold.transport.polled import PolledBase, monotonic_ms
+from pinfold.transport.polled import PolledBase
 from pinfold.transport.queues import Assembler, parse_payload_frame
 from pinfold.transport.sockets import Dealer, Router, Selector
 

@@ -26,7 +26,6 @@ import socket
 from contextlib import suppress
 from math import inf
 from threading import Lock
-from time import monotonic
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
@@ -35,6 +34,7 @@ from attrs import define
 from pinfold.core.plain import PlainError, added_field
 from pinfold.core.requests import Blocks, NodeRefused, Read
 from pinfold.packing import Dialect, Packer
+from pinfold.system.clock import monotonic
 from pinfold.transport.base import LIMITS, BadBytes, Oversize
 from pinfold.transport.channel import KEY_BYTES_MAX, Channel
 from pinfold.transport.direct import configure_socket

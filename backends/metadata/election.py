@@ -16,17 +16,13 @@ from typing import Final, NamedTuple
 
 from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView
 from pinfold.backends.metadata.etcd_journal import CONTROL, TERM, check_not_rolled_back
+from pinfold.system.clock import seconds_since_host_boot
 
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
 REACH: Final = b"c/reach/"
 WARNINGS: Final = b"c/warnings/"
 RENEWALS_PER_LEASE: Final = 6
-
-
-def seconds_since_host_boot() -> float:
-    """Return monotonic time in seconds, including time during which the host was suspended."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class _Sighting(NamedTuple):

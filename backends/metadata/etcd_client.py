@@ -23,6 +23,7 @@ from pinfold.backends.base import (
     StoreUnreachable,
 )
 from pinfold.backends.metadata.etcd_credentials import CredentialFile
+from pinfold.system.clock import monotonic
 from pinfold.system.watching import ChangeLog
 
 try:
@@ -125,7 +126,7 @@ class _Channel:
         self.endpoint = endpoint
         self.tls = tls
         self.failures = 0
-        self.opened_s = time.monotonic()
+        self.opened_s = monotonic()
         self.has_responded = False
         scheme, _, target = endpoint.lower().rstrip("/").rpartition("://")
         self.grpc = (
@@ -258,7 +259,7 @@ class EtcdClient:
         channel = self._channels[member]
         tls = self._get_tls()
         patience_s = 0.25 if channel.has_responded else CONNECT_PERIOD_S
-        is_stuck = channel.failures > 1 and time.monotonic() > channel.opened_s + patience_s
+        is_stuck = channel.failures > 1 and monotonic() > channel.opened_s + patience_s
         if is_stuck or channel.tls != tls:
             self._channels[member] = _Channel(channel.endpoint, tls)
 
@@ -270,21 +271,21 @@ class EtcdClient:
         For a transaction, any error after an unanswered attempt also raises StoreUnreachable,
         because that attempt may have been applied.
         """
-        deadline = time.monotonic() + self.retry_period_s
+        deadline = monotonic() + self.retry_period_s
         retried = False
         while True:
-            started = time.monotonic()
+            started = monotonic()
             try:
                 return self.call_once(method, timeout_s, **fields)
             except StoreUnreachable:
-                if time.monotonic() >= deadline:
+                if monotonic() >= deadline:
                     raise
             except StoreError as error:
                 if retried and method == "Txn":
                     raise StoreUnreachable(str(error)) from None
                 raise
             retried = True
-            timeout_s += (time.monotonic() - started) / 4
+            timeout_s += (monotonic() - started) / 4
             time.sleep(0.05)
 
     def run_transaction(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from contextlib import suppress
 from typing import Final
@@ -10,6 +9,7 @@ from typing import Final
 from pinfold.backends.base import ScanInterrupted, StoreDenied
 from pinfold.backends.metadata.etcd_client import EtcdClient
 from pinfold.backends.metadata.etcd_journal import HEAD
+from pinfold.system.clock import monotonic
 
 AUTO_COMPACTION_S: Final = 7_200
 """How long a compaction by etcd itself counts. etcd's periodic mode runs at least hourly."""
@@ -38,9 +38,9 @@ class Compactor:
         """Compact what is due. Call this four times per `history_s`. Raises StoreError."""
         etcd = self._etcd
         revisions = self._revisions
-        now = time.monotonic()
+        now = monotonic()
         current = etcd.read_prefix_snapshot(HEAD).revision
-        revisions.append((time.monotonic(), current))
+        revisions.append((monotonic(), current))
         due = 1  # revision 1 has no history, so compacting it only tests the permission
         while now - revisions[0][0] >= self._history_s:
             due = revisions.popleft()[1]

@@ -40,6 +40,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Runs
 from pinfold.core.requests import Payload
+from pinfold.system.clock import monotonic
 
 try:
     import torch
@@ -423,11 +424,11 @@ class HbmTier(VolatileTier):
             self._declare_device_lost(f"the device has failed: {_first_error_line(error)}")
 
     def _wait_for_event(self, event: CopyEvent) -> None:
-        deadline = time.monotonic() + self._timeout_s
+        deadline = monotonic() + self._timeout_s
         pause_s = 2e-5
         while not event.query():
             # Query again, because this thread may have stalled rather than the device.
-            if time.monotonic() >= deadline and not event.query():
+            if monotonic() >= deadline and not event.query():
                 self._declare_device_lost(f"a device copy timed out after {self._timeout_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)

@@ -9,7 +9,6 @@ from copy import copy as shallow_copy
 from importlib import import_module
 from itertools import islice
 from threading import Lock
-from time import monotonic, time
 from typing import Final
 
 from attrs import define, evolve, field
@@ -30,6 +29,7 @@ from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_na
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
+from pinfold.system.clock import monotonic, wall_time
 
 NAMES_PER_PAGE: Final = 2_000
 SCRUB_S: Final = 2.0
@@ -78,7 +78,7 @@ class SharedStore(FileTier):
         self.on_corrupt: Callable[[str], object] = str
         self._cursor: tuple[int, list[str], Generator[str, None, None]] | None = None
         # The start times of the previous and the current listing.
-        self._listing_starts_ms = (int(time() * 1_000),) * 2
+        self._listing_starts_ms = (int(wall_time() * 1_000),) * 2
         self._scrub_queue: dict[CopyId, None] = {}
         self._renew_at = 0.0
         self._run_headers: dict[CopyId, _CachedHeader] = {}
@@ -140,7 +140,7 @@ class SharedStore(FileTier):
         if cursor is None or number == 1 or number - cursor[0] not in (0, 1):
             number = 1
             cursor = (0, [], self._files.walk())
-            self._listing_starts_ms = self._listing_starts_ms[1], int(time() * 1_000)
+            self._listing_starts_ms = self._listing_starts_ms[1], int(wall_time() * 1_000)
         current, names, remaining_names = cursor
         if number != current:
             names = list(islice(remaining_names, NAMES_PER_PAGE))

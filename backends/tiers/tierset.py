@@ -9,7 +9,7 @@ import errno
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, Final
 
 from pinfold.backends.tier import (
@@ -48,6 +48,7 @@ from pinfold.core.events import (
 )
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
+from pinfold.system.clock import monotonic
 
 CLONE_BYTES_MAX: Final = 8 << 20
 """The maximum bytes that a clone buffers at a time, unless a single block is larger."""

@@ -31,6 +31,7 @@ from pinfold.settings.keys import (
 from pinfold.settings.site import CELLS_NAME
 from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import CONFIG_NAME, ConfigError, load
+from pinfold.system.clock import monotonic
 from pinfold.transport.keys import hash_roles
 
 CONFIRM_MS: Final = 2_000
@@ -172,14 +173,14 @@ def _find_other_allowlist(settings: Settings, addresses: tuple[str, ...], roles:
     from pinfold.processes import probe
 
     admin = key_file_path(Path(settings.keys.list or settings.keys.file).parent, ADMIN)
-    deadline = time.monotonic() + CONFIRM_MS / 1_000
+    deadline = monotonic() + CONFIRM_MS / 1_000
     reported = None
     # A stopped directory of this site and host will read the file that was just changed.
     if settings.site.folder and all(
         is_on_this_host(each) and probe.describe_connect_failure(each) for each in addresses
     ):
         return ""
-    while time.monotonic() < deadline:
+    while monotonic() < deadline:
         with suppress(WorldError):
             key = load_client_key(admin if admin.exists() else settings.keys.file)
             report = probe.fetch_status(",".join(addresses), CONFIRM_MS, key)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count, islice
@@ -38,6 +37,7 @@ from pinfold.settings.files import copy_owner
 from pinfold.settings.plugins import STORE_FOLDER, lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_etcd_site, check_folder_site
 from pinfold.settings.sources import ConfigError
+from pinfold.system.clock import wall_time_ns
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
@@ -185,7 +185,7 @@ def run_restore_command(
             else Directory.load(store.load())
         )
         revision_floor = max(
-            restoration.starting_revision_for_time(time.time_ns()),
+            restoration.starting_revision_for_time(wall_time_ns()),
             after and after + restoration.revision_upper_bound_for_time(MARGIN_S),
         )
         if revision_floor <= (last_revision := max(state.meta.revision, store.term)):

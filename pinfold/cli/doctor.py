@@ -44,6 +44,7 @@ from pinfold.settings.site import depends_on_cell
 from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
+from pinfold.system.clock import perf_counter_ns, wall_time
 from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
 from pinfold.transport.keys import DIRECTORY, strip_public_key
 
@@ -228,9 +229,9 @@ def _diagnose_optional_dependencies() -> list[Finding]:
 
 
 def _diagnose_clock() -> Finding:
-    before = time.monotonic_ns()
+    before = perf_counter_ns()
     time.sleep(0.01)
-    elapsed_ms = (time.monotonic_ns() - before) / 1e6
+    elapsed_ms = (perf_counter_ns() - before) / 1e6
     if not 9 <= elapsed_ms <= 2_000:
         return Finding(
             "clock",
@@ -395,7 +396,7 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
             f"none found in {folder}; `pinfold restore --from-nodes` works without one",
         )
     newest = files[-1].parent
-    hours = (time.time() - files[-1].stat().st_mtime) / 3_600
+    hours = (wall_time() - files[-1].stat().st_mtime) / 3_600
     try:
         with open_lmdb_store(settings, newest) as store:
             tables = store.load()

@@ -12,7 +12,6 @@ import json
 import os
 import shutil
 import struct
-import time
 import zlib
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,6 +48,7 @@ from pinfold.core.ids import (
     manifest_hash,
 )
 from pinfold.core.plain import pack, unpack
+from pinfold.system.clock import wall_time
 
 STAGING: Final = ".migrating"
 PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
@@ -258,7 +258,7 @@ def _convert_metadata_store(
             groups[spec.group] = GroupRecord(group, (evolve(copy, slots=spec.slots),))
     directory = Directory(DirectoryConfig(), Directory.load(tables))
     writes = directory.restore(
-        0, restoration.revision_upper_bound_for_time(int(time.time())), cluster=identity.store_id
+        0, restoration.revision_upper_bound_for_time(int(wall_time())), cluster=identity.store_id
     ).persist
     folder = _staging_path(path).parent
     with LmdbStore(

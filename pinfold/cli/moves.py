@@ -24,7 +24,7 @@ from pinfold.cli.data import describe_group
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
-from pinfold.processes.serving import clock_ms
+from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(
     "--wait/--no-wait",
@@ -192,7 +192,7 @@ def run_evict_command(
 
 def _compute_wait_deadline_ms(cli: CliContext, conn: CliConnection) -> int:
     has_flag = cli.config.origins["client.timeout"] == "--timeout"
-    return clock_ms() + conn.config.timeout_ms if has_flag else sys.maxsize
+    return monotonic_ms() + conn.config.timeout_ms if has_flag else sys.maxsize
 
 
 def _wait_with_progress(
@@ -218,11 +218,11 @@ def _wait_with_progress(
             if (
                 failed.refusal.reason != "DeadlineReached"
                 or deadline_ms == sys.maxsize
-                or clock_ms() >= deadline_ms
+                or monotonic_ms() >= deadline_ms
             ):
                 raise
             message = "waiting for the directory"
-        if (remaining_ms := deadline_ms - clock_ms()) < PROGRESS_MS // 10:
+        if (remaining_ms := deadline_ms - monotonic_ms()) < PROGRESS_MS // 10:
             raise make_refusal("NodeNotReady", message)
         cli.print_progress(message)
         step_ms = min(step_ms, remaining_ms)
@@ -294,7 +294,7 @@ def run_replicate_command(
 
 def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> str:
     """Poll a new replica, and return `done`, `failed`, or `copying` on timeout."""
-    deadline_ms = clock_ms() + conn.config.timeout_ms
+    deadline_ms = monotonic_ms() + conn.config.timeout_ms
     while True:
         for copy in describe_group(conn, group).copies:
             if copy.copy == copy_id:
@@ -305,7 +305,7 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
             return "done"
         if copy.role is not Role.INCOMING:
             return "failed"
-        if clock_ms() >= deadline_ms:
+        if monotonic_ms() >= deadline_ms:
             return "copying"
         time.sleep(POLL_MS / 1_000)
 
@@ -341,13 +341,13 @@ def run_drain_command(
         raise click.UsageError("pass either --off or --forget")
     if stall and (off or forget or not wait):
         raise click.UsageError("--stall needs --wait, without --off or --forget")
-    started_ms = clock_ms()
+    started_ms = monotonic_ms()
     outcome = "used again" if off else "forgotten" if forget else "draining"
     with CliConnection(cli) as conn:
         accepted = _request_drain(
             conn,
             commands.Drain(name, not off, forget),
-            clock_ms() + conn.config.timeout_ms if off and wait else 0,
+            monotonic_ms() + conn.config.timeout_ms if off and wait else 0,
             min(stall, conn.config.timeout_ms),
         )
 
@@ -394,7 +394,7 @@ def _wait_while_drain_advances(
     stalled_ms = started_ms + stall_ms
     query = commands.Await(conn.config.client, "", "drained", node=node)
     step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
-    while clock_ms() < min(deadline_ms, stalled_ms):
+    while monotonic_ms() < min(deadline_ms, stalled_ms):
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
@@ -402,7 +402,7 @@ def _wait_while_drain_advances(
             copies = _count_copies_left(conn, node, step_ms)
             if copies < left:
                 left = copies
-                stalled_ms = clock_ms() + stall_ms
+                stalled_ms = monotonic_ms() + stall_ms
         except CallFailed as failed:
             if failed.refusal.reason not in ("DeadlineReached", "Unreachable"):
                 raise
@@ -429,7 +429,7 @@ def _request_drain(
         except CallFailed as failed:
             if failed.refusal.reason != "UnknownNode" or not deadline_ms:
                 raise
-            if clock_ms() >= deadline_ms:
+            if monotonic_ms() >= deadline_ms:
                 raise make_refusal(
                     "UnknownNode",
                     f"timed out waiting for {body.node} to register; check its node.advertise",
@@ -448,12 +448,12 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
     """
     with CliConnection(cli) as conn:
         deadline_ms = _compute_wait_deadline_ms(cli, conn)
-        report_ms = clock_ms() + PROGRESS_MS
+        report_ms = monotonic_ms() + PROGRESS_MS
         while (left := conn.send_command(commands.DrainRuns(not off)).copies) and not off:
             message = f"{left} runs are left; held ones are evicted after their release"
-            if clock_ms() >= deadline_ms:
+            if monotonic_ms() >= deadline_ms:
                 raise make_refusal("Pinned", message)
-            if clock_ms() >= report_ms:
+            if monotonic_ms() >= report_ms:
                 cli.print_progress(message)
                 report_ms += PROGRESS_MS
             time.sleep(DRAIN_PAUSE_S)

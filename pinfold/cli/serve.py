@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -30,6 +29,7 @@ from pinfold.settings.cells import Cells
 from pinfold.settings.keys import key_file_path
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config, ConfigError
+from pinfold.system.clock import monotonic
 
 if TYPE_CHECKING:
     from pinfold.processes.cells import LocalCells
@@ -393,9 +393,7 @@ def _supervise_processes(supervisors: list[Supervisor], host: ProcessHost) -> in
     """Supervise the processes until asked to stop (return 0) or one keeps exiting (return 1)."""
     while not host.stop_reason:
         host.wait(500)
-        if not all(
-            supervisor.restart_exited_processes(time.monotonic()) for supervisor in supervisors
-        ):
+        if not all(supervisor.restart_exited_processes(monotonic()) for supervisor in supervisors):
             return 1
     return 0
 

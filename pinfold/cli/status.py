@@ -49,11 +49,12 @@ from pinfold.metrics.latency import (
     find_slowest_stage,
 )
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
-from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost, clock_ms
+from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.units import format_rounded_size, format_rounded_time
+from pinfold.system.clock import monotonic, monotonic_ms
 
 NODE_TIMEOUT_MS = 2_000
 """A node that does not respond within this time is left out of the statistics."""
@@ -452,7 +453,7 @@ def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
 
         def take_sample() -> ClusterSummary:
             report = conn.fetch_status(SAMPLE_TIMEOUT_MS)
-            return sampler.summarize(report, collect_counters(conn, report), time.monotonic())
+            return sampler.summarize(report, collect_counters(conn, report), monotonic())
 
         if cli.as_json:
             with ProcessHost() as host:
@@ -499,9 +500,9 @@ def run_watch_command(
     """
     previous: dict[Any, Any] = {}
     printed = 0
-    deadline_ms = clock_ms() + (length or 2**40)
+    deadline_ms = monotonic_ms() + (length or 2**40)
     with CliConnection(cli) as conn, ProcessHost() as host:
-        while not host.is_stopping() and clock_ms() < deadline_ms:
+        while not host.is_stopping() and monotonic_ms() < deadline_ms:
             current = _sample_cluster(conn, frozenset(groups), node)
             for key in [*current, *(key for key in previous if key not in current)]:
                 if previous.get(key) == current.get(key):
@@ -516,11 +517,11 @@ def run_watch_command(
                 if changes and printed >= changes:
                     return
             previous = current
-            next_sample_ms = clock_ms() + max(interval, 10)
-            while not host.is_stopping() and clock_ms() < next_sample_ms:
-                if clock_ms() >= deadline_ms:
+            next_sample_ms = monotonic_ms() + max(interval, 10)
+            while not host.is_stopping() and monotonic_ms() < next_sample_ms:
+                if monotonic_ms() >= deadline_ms:
                     return
-                host.wait(max(0, min(next_sample_ms, deadline_ms) - clock_ms()))
+                host.wait(max(0, min(next_sample_ms, deadline_ms) - monotonic_ms()))
 
 
 def _sample_cluster(

@@ -8,11 +8,11 @@ from itertools import groupby
 from typing import Any, Final, Generic, TypeVar, cast
 
 from pinfold.client.calls import Request, split_by_staged_bytes
-from pinfold.client.loop import clock_ms
 from pinfold.core.client.calls import Failed, GetChunks, GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.state import ClientConfig
 from pinfold.loops.client.future import CallFailed
+from pinfold.system.clock import monotonic_ms
 
 T = TypeVar("T")
 LOAD_CHUNKS_MAX: Final = 128
@@ -35,12 +35,12 @@ class RequestBatch(Generic[T]):
         self, config: ClientConfig, timeout_ms: int
     ) -> Iterator[tuple[list[Request[Any]], int]]:
         """Yield the calls to run together, and their timeout. `record` must follow each round."""
-        started_ms = clock_ms()
+        started_ms = monotonic_ms()
         remaining_ms = timeout_ms
         for requests in split_by_staged_bytes(self._remote):
             # The rate limit counts the read of each group as a call.
             yield (requests if config.calls_per_s else _join_reads(requests)), remaining_ms
-            remaining_ms = max(1, started_ms + (timeout_ms or config.timeout_ms) - clock_ms())
+            remaining_ms = max(1, started_ms + (timeout_ms or config.timeout_ms) - monotonic_ms())
 
     def record(self, calls: Sequence[Request[Any]], outcomes: Sequence[Any]) -> None:
         for call, outcome in zip(calls, outcomes, strict=True):

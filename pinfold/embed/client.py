@@ -15,7 +15,7 @@ from typing import Any, Unpack
 from pinfold.client.aio import AsyncConnection, _run_in_thread
 from pinfold.client.calls import Group, to_group_id, verify_checksums
 from pinfold.client.connection import Connection, ConnectionBase, build_client_config
-from pinfold.client.loop import GRACE_MS, Loop, clock_ms
+from pinfold.client.loop import GRACE_MS, Loop
 from pinfold.client.options import ClientOptions
 from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
 from pinfold.core.client.state import ClientConfig
@@ -26,6 +26,7 @@ from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import NodeEndpoint
 from pinfold.embed.views import make_failure
 from pinfold.loops.client.future import CallFailed, CallFuture
+from pinfold.system.clock import monotonic, monotonic_ms
 from pinfold.transport.base import MisuseError
 from pinfold.transport.released.wires import LoopWire
 
@@ -50,9 +51,9 @@ class _SteppedLoop(Loop):
         return exit_code
 
     def run_calls(self, ops: Any, timeout_ms: int) -> list[Any]:
-        deadline_ms = clock_ms() + min(timeout_ms or 2_000, 2_000)
+        deadline_ms = monotonic_ms() + min(timeout_ms or 2_000, 2_000)
         while not (self.has_run or self.has_stopped.is_set()):
-            if clock_ms() > deadline_ms:
+            if monotonic_ms() > deadline_ms:
                 raise MisuseError("the client is not running: start `ServingThread(client, send)`")
             time.sleep(0.001)
         if self._is_in_io_thread():
@@ -70,7 +71,7 @@ class _ClientBase(Endpoint, ConnectionBase):
         self,
         name: str = "",
         *,
-        clock_ms: Callable[[], int] = clock_ms,
+        clock_ms: Callable[[], int] = monotonic_ms,
         **settings: Unpack[ClientOptions],
     ) -> None:
         if name == DIRECTORY:
@@ -115,7 +116,7 @@ class _ClientBase(Endpoint, ConnectionBase):
         return ReserveGroup(spec, op.node, op.tier, request, keep_pin)
 
     def _find_deadline_s(self, timeout_ms: int) -> float:
-        return time.monotonic() + (timeout_ms or self.config.timeout_ms) / 1_000
+        return monotonic() + (timeout_ms or self.config.timeout_ms) / 1_000
 
     def _stop(self, reason: str = "") -> None:
         super()._stop(reason)
@@ -186,7 +187,7 @@ class ClientEndpoint(_ClientBase, AsyncConnection):
         try:
             reserved = node._guards.when_reserved(done.value.copy, self.config.client)
             waiting = [asyncio.wrap_future(reserved)]
-            await asyncio.wait(waiting, timeout=deadline_s - time.monotonic())
+            await asyncio.wait(waiting, timeout=deadline_s - monotonic())
             node._check_running()
             view = node._guards.open_for_writing(done.value.copy, self.config.client)
             return AsyncReservation(view, writer, done.value)
@@ -201,10 +202,10 @@ class BlockingClientEndpoint(_ClientBase, Connection):
     def wait_for_nodes(self, *names: str, timeout_ms: int = 60_000) -> None:
         """Wait until the running endpoints of these nodes have registered. Raises TimeoutError."""
         _check_names(names)
-        deadline_ms = clock_ms() + timeout_ms
+        deadline_ms = monotonic_ms() + timeout_ms
         for name in names:
-            while not self._is_registered(name, max(1, deadline_ms - clock_ms())):
-                if clock_ms() >= deadline_ms:
+            while not self._is_registered(name, max(1, deadline_ms - monotonic_ms())):
+                if monotonic_ms() >= deadline_ms:
                     raise TimeoutError(f"{name} did not register: check `send` and the threads")
                 time.sleep(0.05)
 
@@ -242,7 +243,7 @@ class BlockingClientEndpoint(_ClientBase, Connection):
         writer = self._make_writer(op, done, timeout_ms)
         try:
             reserved = node._guards.when_reserved(done.value.copy, self.config.client)
-            reserved.wait(deadline_s - time.monotonic())
+            reserved.wait(deadline_s - monotonic())
             node._check_running()
             view = node._guards.open_for_writing(done.value.copy, self.config.client)
             return Reservation(view, writer, done.value)

@@ -49,6 +49,7 @@ from pinfold.loops.node.loop import NodeLoop
 from pinfold.metrics.traces import make_tracer
 from pinfold.settings.plugins import choose_disk_opener
 from pinfold.settings.sources import load
+from pinfold.system.clock import monotonic, monotonic_us, wall_time_ns
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
 from pinfold.transport.interface import Transport
@@ -142,7 +143,7 @@ class _Host:
         self.stop_reason = ""
 
     def clock_us(self) -> int:
-        return time.monotonic_ns() // 1_000
+        return monotonic_us()
 
     def pause(self, ms: int) -> None:
         time.sleep(ms / 1_000)
@@ -266,7 +267,7 @@ class _LocalWire(_InMemoryTransport):
         store = open_store()
         # Start from a revision derived from the current time. The data folder may be a duplicate
         # whose disk tier is newer than its metadata.
-        floor = starting_revision_for_time(time.time_ns()) if store.term else 0
+        floor = starting_revision_for_time(wall_time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
         # The directory never gets the stop request, because it evicts for the node's flush.
         loop = DirectoryLoop(
@@ -309,7 +310,7 @@ class _LocalWire(_InMemoryTransport):
         stack.callback(executor.close)
         self._storage_executor = executor
         self._poller.register(executor.fileno(), select.POLLIN)
-        boot = f"local-{time.time_ns():x}-{os.urandom(8).hex()}"
+        boot = f"local-{wall_time_ns():x}-{os.urandom(8).hex()}"
         port = _InMemoryTransport(NODE, ports)
         loop = NodeLoop(
             Node(config, boot),
@@ -345,10 +346,10 @@ class _LocalWire(_InMemoryTransport):
 
     def _wait_for_node_ready(self) -> None:
         """Run the loops until the directory is ready to place groups on the node."""
-        until = time.monotonic() + READY_S
+        until = monotonic() + READY_S
         links = self._directory.machine.state.links
         while not any(link.ready for link in links.values()):
-            if time.monotonic() > until:
+            if monotonic() > until:
                 raise WorldError("timed out waiting for the cache's node to start")
             self._run_until_idle()
             self._wait_for_event(10)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -12,11 +11,9 @@ from typing import Any
 from attrs import evolve
 
 from pinfold.backends.base import StoreIdentity
-from pinfold.backends.metadata.records import RecordCodec
 from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.backends.tiers.pool import BufferPool, PoolTier
 from pinfold.client.buffers import is_tensor
-from pinfold.client.loop import clock_ms
 from pinfold.core.answers import Pinned, PrefixPinned, Route
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
@@ -32,6 +29,7 @@ from pinfold.embed.views import VIEW_OWNER, PoolGuards, PoolView
 from pinfold.loops.directory.loop import DirectoryLoop, Limits, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.node.loop import NodeLoop
+from pinfold.system.clock import monotonic_ms, wall_time_ns
 
 
 class DictStore(dict[bytes, bytes]):
@@ -53,6 +51,8 @@ class _RecordStore:
     term = 0
 
     def __init__(self, store: Any) -> None:
+        from pinfold.backends.metadata.records import RecordCodec  # needs msgspec
+
         self._store = store
         self._codec = RecordCodec(RECORD_TYPES, versions=FORMAT)
 
@@ -84,7 +84,7 @@ class DirectoryEndpoint(Endpoint):
         store: Any = None,
         config: DirectoryConfig | None = None,
         *,
-        clock_ms: Callable[[], int] = clock_ms,
+        clock_ms: Callable[[], int] = monotonic_ms,
     ) -> None:
         super().__init__(DIRECTORY, clock_ms)
         self._config = config or DirectoryConfig()
@@ -98,7 +98,7 @@ class DirectoryEndpoint(Endpoint):
         records: Any = _RecordStore(self._store)
         config = self._config
         mailbox = self._mailbox
-        floor = starting_revision_for_time(time.time_ns())
+        floor = starting_revision_for_time(wall_time_ns())
         if not any(self._store.items()):
             records.commit(Directory(config, Directory.blank("embedded")).restore(0, floor).persist)
         shard = ShardIdentity(floor=lambda: floor)
@@ -132,7 +132,7 @@ class NodeEndpoint(Endpoint):
 
     _storage_io: Any
 
-    def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = clock_ms) -> None:
+    def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = monotonic_ms) -> None:
         super().__init__(name, clock_ms)
         tier = PoolTier(_wrap_pool(pool))
         if tier.pool.size_bytes < SLOT_BYTES:

@@ -16,7 +16,6 @@ from contextlib import contextmanager
 from hashlib import sha256
 from itertools import pairwise
 from threading import Lock
-from time import monotonic, monotonic_ns
 from typing import Any, Final, NamedTuple, TypeVar
 
 from pinfold.client import calls, chains, connect
@@ -32,6 +31,7 @@ from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client.loop import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
+from pinfold.system.clock import monotonic, monotonic_ns
 
 T = TypeVar("T")
 LOOKUP_MS: Final = 1_000

@@ -10,6 +10,8 @@ import sys
 import time
 from typing import Final
 
+from pinfold.system.clock import perf_counter
+
 SMALL_SHARD_BYTES: Final = 8 * 2**20
 FAST_SHARD_S: Final = 0.01
 """A thread that takes longer for a small shard mostly waits for its source."""
@@ -17,9 +19,9 @@ FAST_SHARD_S: Final = 0.01
 
 def is_gil_busy() -> bool:
     """Release the GIL, and return whether it took a whole switch interval to get it back."""
-    started_s = time.perf_counter()
+    started_s = perf_counter()
     time.sleep(0)
-    return time.perf_counter() - started_s >= sys.getswitchinterval()
+    return perf_counter() - started_s >= sys.getswitchinterval()
 
 
 class ThreadLimit:

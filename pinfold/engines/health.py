@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from threading import Lock
-from time import monotonic
 from typing import Final
 
 from pinfold.loops.client.loop import CallFailed
+from pinfold.system.clock import monotonic
 
 NO_RESPONSE: Final = frozenset({"DeadlineReached", "Unreachable", "BreakerOpen"})
 MISCONFIGURED: Final = frozenset({"TooLarge", "Forbidden", "BadRequest"})

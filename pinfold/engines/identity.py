@@ -13,7 +13,6 @@ import json
 import logging
 import os
 import re
-import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -25,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
 from pinfold.settings.files import read_text
+from pinfold.system.clock import wall_time_ns
 
 LOCAL: Final = "local"
 """`Key.model` of weights that are identified by content. Their path must not be part of the key."""
@@ -222,7 +222,7 @@ def identify_model_weights(
         if 0 < loaded_ns < changed_ns:
             raise Unidentified(f"{model} changed after the engine started")
         fingerprint = (
-            _hash_files_cached if time.time_ns() - changed_ns > SETTLED_NS else _hash_files
+            _hash_files_cached if wall_time_ns() - changed_ns > SETTLED_NS else _hash_files
         )(stamps)
         if _stat_files(files) != stamps:
             raise Unidentified(f"{model} changed while it was being read")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from threading import Event, Lock
@@ -12,6 +11,7 @@ from attrs import define, field
 
 from pinfold.core.ids import Key
 from pinfold.engines.paged import BlockCopier, Piece
+from pinfold.system.clock import monotonic
 
 Shard = tuple[Key, Piece]
 """One worker's part of a chunk: its cache key and its blocks."""
@@ -23,7 +23,7 @@ class Job:
     is_load: bool
     after: Any
     """The event behind the engine's last use of the blocks, or None on a CPU."""
-    started_s: float = field(factory=time.monotonic)
+    started_s: float = field(factory=monotonic)
     size_bytes: int = 0
     is_urgent: bool = False
     """An engine step is waiting for the blocks."""

@@ -6,7 +6,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from threading import Lock
-from time import monotonic
 from typing import Any, Final
 
 from attrs import define, field
@@ -15,6 +14,7 @@ from pinfold.engines.chunks import Chunks
 from pinfold.engines.gil_limit import ThreadLimit
 from pinfold.engines.jobs import Job, Shard, pair_keys_with_rows
 from pinfold.engines.paged import BlockCopier, TransferWindow
+from pinfold.system.clock import monotonic
 
 BATCH_BYTES_MIN: Final = 4 * 2**20
 """A smaller batch is not worth a thread of its own."""

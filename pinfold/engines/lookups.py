@@ -16,7 +16,6 @@ from concurrent.futures import CancelledError, Future
 from itertools import takewhile
 from math import inf
 from threading import Event, Lock
-from time import monotonic
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -25,6 +24,7 @@ from attrs import define, field, frozen
 from pinfold.core.answers import Route
 from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.engines.chunks import KEY_MS, Chunks, describe_source
+from pinfold.system.clock import monotonic
 
 LOOKUP_WAIT_S: Final = 1.5
 """How long a request waits for its lookup. Each key that is resolved meanwhile adds `KEY_MS`."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import time
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from pinfold.engines.identity import (
     identify_model_weights,
 )
 from pinfold.engines.versions import read_identity_fields, require_attributes
+from pinfold.system.clock import seconds_since_host_boot, wall_time_ns
 
 log = logging.getLogger("pinfold.engines.sglang")
 MODEL_SETTINGS: Final = (
@@ -221,7 +221,7 @@ def _process_start_ns() -> int:
     """Return this process's wall-clock start time, which precedes its loading of any weights."""
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
     return (
-        time.time_ns()
-        - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        wall_time_ns()
+        - int(seconds_since_host_boot() * 1e9)
         + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
     )

@@ -16,8 +16,9 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from time import monotonic
 from typing import Any, Final, TypeVar, cast
+
+from pinfold.system.clock import monotonic
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("pinfold")

@@ -26,6 +26,7 @@ from attrs import define, evolve, field
 from pinfold.core.effects import Ready
 from pinfold.core.ids import CopyId, HoldId, Tier
 from pinfold.loops.traces import extract_trace
+from pinfold.system.clock import monotonic, wall_time
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 
@@ -123,7 +124,7 @@ class Log:
 
     def warn_rate_limited(self, kind: str, event: str, **fields: Any) -> None:
         """Log a warning that a peer can trigger at will, rate-limited per `event` and `kind`."""
-        now = time.monotonic()
+        now = monotonic()
         window_start, count = self._warning_counts.get((event, kind), (now, 0))
         if now - window_start >= RATE_LIMIT_S:
             if count > RATE_LIMIT_COUNT:
@@ -153,7 +154,7 @@ class Log:
             if value not in (None, "", b"", ())
         }
         ordered = {name: values.pop(name) for name in COMMON_FIELDS if name in values} | values
-        now = time.time()
+        now = wall_time()
         timestamp = (
             time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now)) + f".{int(now * 1000) % 1000:03d}Z"
         )

@@ -7,8 +7,9 @@ through `opentelemetry-instrument pinfold node ...` or the engine's own setup.
 from __future__ import annotations
 
 import sys
-import time
 from typing import TYPE_CHECKING
+
+from pinfold.system.clock import wall_time_ns
 
 if TYPE_CHECKING:
     from pinfold.loops.traces import Span, Tracer
@@ -43,7 +44,7 @@ def make_tracer() -> Tracer | None:
             return CallSpan(name) if trace.get_current_span().get_span_context().is_valid else None
 
         def record_span(self, name: str, trace: str, took_us: int) -> None:
-            now = time.time_ns()
+            now = wall_time_ns()
             parent = propagator.extract({"traceparent": trace})
             otel_tracer.start_span(f"pinfold {name}", parent, start_time=now - 1_000 * took_us).end(
                 now

@@ -37,6 +37,7 @@ from pinfold.processes.probe import find_free_port
 from pinfold.settings.keys import key_file_path, make_cluster_keys
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
+from pinfold.system.clock import monotonic
 from pinfold.transport.keys import KeyPair, strip_public_key
 
 ETCD: Final = "etcd"
@@ -344,9 +345,9 @@ class LocalCluster:
         previous process with the same name may appear alive until its lease expires.
         """
         wanted = set(names) or {member.name for member in self.nodes.values() if member.alive}
-        deadline = time.monotonic() + (timeout_ms or self.options.start_ms) / 1_000
+        deadline = monotonic() + (timeout_ms or self.options.start_ms) / 1_000
         missing = wanted
-        while time.monotonic() < deadline:
+        while monotonic() < deadline:
             try:
                 lines = probe.fetch_status(self.endpoint, 1_000, self._key).nodes
                 missing = wanted - {
@@ -537,8 +538,8 @@ class LocalCluster:
 
         Raises ClusterError if the process exits, or after killing it on timeout.
         """
-        deadline = time.monotonic() + self.options.start_ms / 1_000
-        while time.monotonic() < deadline:
+        deadline = monotonic() + self.options.start_ms / 1_000
+        while monotonic() < deadline:
             if member.kind == ETCD and not probe.describe_connect_failure(member.endpoint):
                 return
             if member.ready_file.exists():
@@ -577,10 +578,10 @@ class LocalCluster:
         assert member.process is not None
         # WNOWAIT leaves the exit status for `Popen`.
         options = os.WSTOPPED | os.WEXITED | os.WNOWAIT | os.WNOHANG
-        deadline_s = time.monotonic() + self.options.stop_ms / 1_000
+        deadline_s = monotonic() + self.options.stop_ms / 1_000
         with suppress(ChildProcessError):  # it has already exited
             while not os.waitid(os.P_PID, member.process.pid, options):
-                if time.monotonic() > deadline_s:
+                if monotonic() > deadline_s:
                     return  # it is stuck in the kernel, and stops when it returns from there
                 time.sleep(0.001)
 

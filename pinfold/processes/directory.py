@@ -15,7 +15,6 @@ Exit codes:
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from typing import Any
@@ -44,6 +43,7 @@ from pinfold.settings.files import replace_text
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.plugins import lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_folder_site
+from pinfold.system.clock import wall_time_ns
 from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
 
@@ -108,7 +108,7 @@ class DirectoryProcess:
             clock.
             """
             return (
-                starting_revision_for_time(time.time_ns())
+                starting_revision_for_time(wall_time_ns())
                 if directory_settings.cluster or loop.store.term
                 else 0
             )

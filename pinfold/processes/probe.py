@@ -14,7 +14,7 @@ from pinfold.core import answers, commands, requests
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.core.ids import Peer
 from pinfold.loops.leader import LeaderWire
-from pinfold.processes.serving import clock_ms
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.channel import find_cipher
 from pinfold.transport.envelope import StreamOffer, Welcome
 from pinfold.transport.keys import KeyPair, make_client_identity, strip_public_key
@@ -59,17 +59,17 @@ def _query_with_retries(
     `endpoint` may be several addresses, separated by commas.
     """
     client = Peer(make_client_identity(f"probe-{os.urandom(8).hex()}", key))
-    deadline_ms = clock_ms() + timeout_ms
+    deadline_ms = monotonic_ms() + timeout_ms
     resend_ms = 0
     reason = ""
     addresses = [Peer(address) for address in endpoint.split(",")]
     with ClientWire(client, key=key) as transport:
-        wire = LeaderWire(transport, addresses, clock_ms)
-        while clock_ms() < deadline_ms:
-            if clock_ms() >= resend_ms:
-                resend_ms = clock_ms() + RESEND_MS
+        wire = LeaderWire(transport, addresses, monotonic_ms)
+        while monotonic_ms() < deadline_ms:
+            if monotonic_ms() >= resend_ms:
+                resend_ms = monotonic_ms() + RESEND_MS
                 wire.send(addresses[0], make_query(client, "probe"))
-            for _, message in wire.poll(max(0, min(resend_ms, deadline_ms) - clock_ms())):
+            for _, message in wire.poll(max(0, min(resend_ms, deadline_ms) - monotonic_ms())):
                 if isinstance(message, response_type) and message.token == "probe":
                     return message
             for problem in wire.take_problems():
@@ -105,10 +105,10 @@ def describe_stream_failure(node: str, timeout_ms: int, key: KeyPair | None = No
     An open port proves too little, because a mapping may lead to another service.
     """
     welcomes: list[Welcome] = []
-    deadline_ms = clock_ms() + timeout_ms
+    deadline_ms = monotonic_ms() + timeout_ms
     with ClientWire(make_client_identity(f"probe-{os.urandom(8).hex()}", key), key=key) as wire:
         wire.on_welcome = lambda _dialed, _name, welcome: welcomes.append(welcome)
-        while wire.is_connecting(Peer(node)) and clock_ms() < deadline_ms:
+        while wire.is_connecting(Peer(node)) and monotonic_ms() < deadline_ms:
             wire.poll(RESEND_MS)
         if not welcomes:
             return "the node does not complete a handshake"
@@ -129,10 +129,10 @@ def describe_stream_failure(node: str, timeout_ms: int, key: KeyPair | None = No
 
 
 def _open_stream(host: str, offer: StreamOffer, timeout_ms: int) -> None:
-    deadline_ms = clock_ms() + timeout_ms
+    deadline_ms = monotonic_ms() + timeout_ms
 
     def check_deadline() -> None:
-        if clock_ms() >= deadline_ms:
+        if monotonic_ms() >= deadline_ms:
             raise TimeoutError("it is open, but the node does not respond there")
 
     sock = socket.create_connection((host, int(offer.port)), timeout_ms / 1_000)

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from pinfold.core.errors import WorldError
 from pinfold.loops.logs import Log
 from pinfold.metrics import ProcessCounters
+from pinfold.system.clock import monotonic_us, perf_counter_ns
 
 if TYPE_CHECKING:
     from pinfold.metrics.endpoint import MetricsEndpoint
@@ -39,11 +40,6 @@ T = TypeVar("T")
 
 LIVENESS_TIMEOUT_S: Final = 2.0
 """An event loop that completes no iteration for this long is reported as not alive."""
-
-
-def clock_ms() -> int:
-    """Return the monotonic time in milliseconds, which is the clock of the state machines."""
-    return time.monotonic_ns() // 1_000_000
 
 
 class ProcessHost:
@@ -93,7 +89,7 @@ class ProcessHost:
         return (self._reader,) if self._parent_fd < 0 else (self._reader, self._parent_fd)
 
     def clock_us(self) -> int:
-        return time.monotonic_ns() // 1_000
+        return monotonic_us()
 
     def pause(self, ms: int) -> None:
         time.sleep(ms / 1_000)
@@ -108,9 +104,9 @@ class ProcessHost:
         """
         if (
             self._watchdog_interval_ns
-            and time.monotonic_ns() - self._last_watchdog_ping_ns >= self._watchdog_interval_ns
+            and perf_counter_ns() - self._last_watchdog_ping_ns >= self._watchdog_interval_ns
         ):
-            self._last_watchdog_ping_ns = time.monotonic_ns()
+            self._last_watchdog_ping_ns = perf_counter_ns()
             notify_systemd("WATCHDOG=1")
         if self._reader in ready:
             with suppress(BlockingIOError):

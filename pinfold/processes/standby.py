@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import gc
 import os
-import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, closing, suppress
 from threading import Event, Thread
@@ -27,7 +26,7 @@ from pinfold.backends.base import (
     StoreMissing,
     StoreVersion,
 )
-from pinfold.backends.metadata.election import Election, seconds_since_host_boot
+from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd import EtcdStore, mark_rolled_back_store
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.backends.metadata.etcd_compaction import Compactor
@@ -47,7 +46,6 @@ from pinfold.processes.serving import (
     NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
-    clock_ms,
     is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
@@ -61,6 +59,7 @@ from pinfold.settings.keys import (
     load_server_key,
 )
 from pinfold.settings.sources import ConfigError
+from pinfold.system.clock import monotonic_ms, seconds_since_host_boot, wall_time_ns
 from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
 from pinfold.transport.zmq import ServerWire
 
@@ -203,7 +202,7 @@ class ElectedDirectory:
                     host.wait(250 * POLL_S)
                 else:
                     self._refer_peers(wire, store)
-                    self._claims.update(prober.find_reachable_nodes(), clock_ms())
+                    self._claims.update(prober.find_reachable_nodes(), monotonic_ms())
             return None
 
     def _refer_peers(self, wire: ServerWire, store: EtcdStore | None) -> None:
@@ -262,7 +261,7 @@ class ElectedDirectory:
                     directory_settings.shard,
                     directory_settings.shards,
                     cluster,
-                    lambda: starting_revision_for_time(time.time_ns()),
+                    lambda: starting_revision_for_time(wall_time_ns()),
                     self._fetch_limits,
                 ),
             )
@@ -297,7 +296,7 @@ class ElectedDirectory:
         """Run the loop, and return its exit code or raise the reason to step down."""
         announced = None
         state = loop.machine.state
-        tenure = Tenure(self._election, self._claims, loop.machine.config, state, clock_ms())
+        tenure = Tenure(self._election, self._claims, loop.machine.config, state, monotonic_ms())
         self._comparison = tenure.comparison
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
@@ -306,7 +305,7 @@ class ElectedDirectory:
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
             inputs = loop.stats.counts.get("inputs", 0)
-            if reason := tenure.find_reason_to_yield(loop.machine.state, inputs, clock_ms()):
+            if reason := tenure.find_reason_to_yield(loop.machine.state, inputs, monotonic_ms()):
                 if links := self._list_broken_links(loop):
                     reason += f"; broken links: {', '.join(links)}"
                 # Stay out of the election for one lease, so that a standby wins it.

@@ -23,7 +23,7 @@ import os
 from typing import Final
 
 from pinfold.core.ids import Peer
-from pinfold.processes.serving import clock_ms
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import is_endpoint
 from pinfold.transport.envelope import Envelope, Welcome
 from pinfold.transport.keys import KeyPair, make_client_identity, strip_public_key
@@ -44,7 +44,7 @@ class StandbyWire(ServerWire):
         inbound = self._inbound.find_by_routing_id(routing_id)
         is_node = self._key is None or self._allowlist.role_of(source).startswith("node:")
         if inbound and inbound.identity == source and is_endpoint(source) and is_node:
-            self.greeted_ms[source] = clock_ms()
+            self.greeted_ms[source] = monotonic_ms()
         return should_deliver
 
 
@@ -61,12 +61,12 @@ class NodeProber:
         self._wire.on_welcome = self._on_welcome
 
     def _on_welcome(self, node: Peer, _name: Peer, _welcome: Welcome) -> None:
-        self._welcomed_ms[node] = clock_ms()
+        self._welcomed_ms[node] = monotonic_ms()
 
     def find_reachable_nodes(self) -> frozenset[str]:
         """Advance the probes, and return the nodes' addresses without their keys."""
         wire = self._wire
-        now = clock_ms()
+        now = monotonic_ms()
         limits = self._wire.limits
         for node, greeted_ms in list(self._greeted_ms.items()):
             if now - greeted_ms <= limits.connect_ms + SLACK_MS:

@@ -7,10 +7,10 @@ release of the GIL costs a switch interval, so the pieces must then be few and l
 from __future__ import annotations
 
 import sys
-import time  # the playground imports this module, and WebAssembly has no `thread_time`
 from collections.abc import Iterator
-from time import monotonic
 from typing import Final
+
+from pinfold.system.clock import perf_counter, thread_time
 
 PIECE_BYTES: Final = 2**20
 _KEPT_BYTES_PER_S: Final = 2 * 10**9
@@ -24,7 +24,7 @@ class _Contention:
 
 
 def is_gil_contended() -> bool:
-    return monotonic() < _Contention.until_s
+    return perf_counter() < _Contention.until_s
 
 
 class ContentionMeter:
@@ -42,12 +42,12 @@ class ContentionMeter:
         return self._score >= _SLOW_PIECES
 
     def __enter__(self) -> None:
-        self._idle_s = monotonic() - time.thread_time()
+        self._idle_s = perf_counter() - thread_time()
 
     def __exit__(self, *exception: object) -> None:
-        now = monotonic()
+        now = perf_counter()
         interval_s = sys.getswitchinterval()
-        if now - time.thread_time() - self._idle_s < interval_s:
+        if now - thread_time() - self._idle_s < interval_s:
             self._score = max(0, self._score - 1)
             return
         self._score = min(self._score + 1, 2 * _SLOW_PIECES)
@@ -68,12 +68,12 @@ def should_keep_gil(size_bytes: int) -> bool:
 def split_work(size_bytes: int) -> Iterator[slice]:
     """Yield the pieces in which to process a buffer, and learn from how long each one takes."""
     start = 0
-    began_s = monotonic()
+    began_s = perf_counter()
     interval_s = sys.getswitchinterval()
     while size_bytes - start >= PIECE_BYTES and began_s >= _Contention.until_s:
         yield slice(start, start := start + PIECE_BYTES)
-        took_s = monotonic() - began_s
-        began_s = monotonic()
+        took_s = perf_counter() - began_s
+        began_s = perf_counter()
         _Contention.slow_pieces = _Contention.slow_pieces + 1 if took_s > interval_s else 0
         if _Contention.slow_pieces >= _SLOW_PIECES:
             _Contention.slow_pieces = 0

@@ -6,12 +6,12 @@ therefore applies only once it is stable, and never if it is missing, empty or m
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from pinfold.core.errors import WorldError
+from pinfold.system.clock import monotonic_ns
 
 SETTLE_NS: Final = 400_000_000
 """A file is stable this long after its last write."""
@@ -48,12 +48,12 @@ class WatchedFile:
         self._log = log
         self._seen = self._read_stamp()
         self._is_handled = True
-        self._seen_at_ns = time.monotonic_ns()
+        self._seen_at_ns = monotonic_ns()
 
     @property
     def is_settling(self) -> bool:
         """Whether the last poll saw a new version that may still apply."""
-        return not self._is_handled and time.monotonic_ns() < self._seen_at_ns + SETTLE_NS
+        return not self._is_handled and monotonic_ns() < self._seen_at_ns + SETTLE_NS
 
     def poll(self, read: Callable[[], str], apply: Callable[[str], str]) -> None:
         """Apply the file's text, if it has changed and is stable.
@@ -94,7 +94,7 @@ class WatchedFile:
 
     def _has_stable_change(self) -> bool:
         stamp = self._read_stamp()
-        now_ns = time.monotonic_ns()
+        now_ns = monotonic_ns()
         if stamp != self._seen:
             self._seen = stamp
             self._seen_at_ns = now_ns

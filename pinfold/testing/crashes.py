@@ -22,6 +22,8 @@ from pathlib import Path
 from typing import Final
 from unittest import SkipTest
 
+from pinfold.system.clock import monotonic
+
 SYNC_CALLS: Final = {"x86_64": (26, 74, 75, 306), "aarch64": (227, 82, 83, 267)}
 """System call numbers of msync, fsync, fdatasync and syncfs."""
 _PR_SET_SECCOMP = 22
@@ -102,12 +104,12 @@ def kill_during_step(steps: Callable[[], Iterator[None]], fraction: float) -> in
     with open(read_fd, "rb", buffering=0) as progress:
         try:
             progress.read(1)
-            started = time.monotonic()
+            started = monotonic()
             if not progress.read(1):
                 raise AssertionError(
                     "the writer failed in its own process: see its traceback on stderr"
                 )
-            time.sleep(fraction * (time.monotonic() - started))
+            time.sleep(fraction * (monotonic() - started))
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)

@@ -15,6 +15,7 @@ from attrs import define, field, frozen
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.embed import CallFailed, ClientEndpoint, Key, Layout
+from pinfold.system.clock import monotonic
 from pinfold.verify.history.check import check_history
 from pinfold.verify.history.record import Recorder
 
@@ -102,12 +103,12 @@ class EmbeddingSuite:
             raise AssertionError("\n".join([*verdict.format_lines(), STORE_HINT]))
 
     async def _retry(self, attempt: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-        deadline = time.monotonic() + self.timeout_ms / 1_000
+        deadline = monotonic() + self.timeout_ms / 1_000
         while True:
             try:
                 return await attempt(*arguments)
             except (CallFailed, TimeoutError) as error:
-                if time.monotonic() > deadline:
+                if monotonic() > deadline:
                     raise InvariantViolation(
                         "LIVE-1", f"no recovery: {error}; {STORE_HINT}"
                     ) from error

@@ -25,11 +25,11 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Tier
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.core.requests import CopiesListed, ListCopies
-from pinfold.processes.serving import clock_ms
 from pinfold.settings import Settings
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import load
 from pinfold.settings.stores import open_shared_store
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.keys import KeyPair, strip_public_key
 from pinfold.transport.zmq import ClientWire
 
@@ -51,7 +51,7 @@ def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[Inventory
     """Fetch all pages of a node's inventory. Raises WorldError if the node does not respond."""
     entries: list[InventoryEntry] = []
     with ClientWire(
-        f"client/audit-{clock_ms()}-{strip_public_key(endpoint)[-5:]}", key=key
+        f"client/audit-{monotonic_ms()}-{strip_public_key(endpoint)[-5:]}", key=key
     ) as wire:
         more = True
         after = NO_COPY
@@ -66,11 +66,11 @@ def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[Inventory
 def _fetch_inventory_page(
     wire: ClientWire, endpoint: str, after: CopyId, token: str
 ) -> CopiesListed:
-    deadline = clock_ms() + TIMEOUT_MS
+    deadline = monotonic_ms() + TIMEOUT_MS
     retry_at = 0
-    while clock_ms() < deadline:
-        if clock_ms() >= retry_at:
-            retry_at = clock_ms() + RETRY_MS
+    while monotonic_ms() < deadline:
+        if monotonic_ms() >= retry_at:
+            retry_at = monotonic_ms() + RETRY_MS
             wire.send(endpoint, ListCopies(wire.name, token, after, PAGE_ENTRIES))  # type: ignore[arg-type]
         for _, message in wire.poll(RETRY_MS):
             if isinstance(message, CopiesListed) and message.token == token:

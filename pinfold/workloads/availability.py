@@ -22,6 +22,7 @@ from pinfold.core.commands import Move, Unpin
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, NodeName, Role
 from pinfold.metrics import DIRECTORY
+from pinfold.system.clock import monotonic
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.client import CHAIN_CHUNKS, ReplayingClient, WorkerOptions, split_batches
@@ -136,8 +137,8 @@ class OpenLoopLoad(ReplayingClient):
         """
         scored: list[ScoredCall] = []
         in_flight: dict[Future[CallResult], tuple[str, str, Any, bool]] = {}
-        started = time.monotonic()
-        while (elapsed := time.monotonic() - started) < unscored_s + seconds or in_flight:
+        started = monotonic()
+        while (elapsed := monotonic() - started) < unscored_s + seconds or in_flight:
             if elapsed < unscored_s + seconds:
                 step, node = next(self._steps)
                 op = self._make_op(step, node)
@@ -194,12 +195,12 @@ class OpenLoopLoad(ReplayingClient):
 
     def replace_oldest_pinned_groups(self) -> None:
         """Release each node's oldest pinned groups, and pin new ones until the node has enough."""
-        deadline = time.monotonic() + RECOVER_S
+        deadline = monotonic() + RECOVER_S
         for node, held in self.held.items():
             self._unpin_groups(held[:RENEWED_GROUPS])
             del held[:RENEWED_GROUPS]
             while len(held) < HELD_GROUPS:
-                if time.monotonic() > deadline:
+                if monotonic() > deadline:
                     raise WorldError(f"{node} accepts no groups although no fault is active")
                 outcomes = self._call_all_and_record(
                     "put", self._make_puts(RENEWED_GROUPS, node, pin=True)
@@ -224,9 +225,9 @@ class OpenLoopLoad(ReplayingClient):
         """
         lost: list[PutDone] = []
         unverified = self.held[node]
-        deadline = time.monotonic() + RECOVER_S
+        deadline = monotonic() + RECOVER_S
         while unverified:
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise WorldError(
                     f"LIVE-1: {len(unverified)} pinned groups of {node} stay unreadable after the "
                     "fault"

@@ -8,7 +8,6 @@ Workers that replay, move or inspect groups use it to issue operations directly 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from itertools import islice
@@ -22,6 +21,7 @@ from pinfold.core.client.calls import Op
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName
 from pinfold.loops.client.loop import CallFailed, CallFuture
+from pinfold.system.clock import perf_counter_ns
 from pinfold.verify.history import History
 from pinfold.verify.history.record import Recorder
 
@@ -79,7 +79,7 @@ class Caller:
         )
         self._loop = start_client_loop(endpoint, None, config, key)
         self._history = history
-        self._recorder = Recorder(time.monotonic_ns)
+        self._recorder = Recorder(perf_counter_ns)
         if history:
             self._recorder.start_recording_client(session, self._loop.driver)
 
@@ -99,7 +99,7 @@ class Caller:
         # Skip the header line, which the file already has.
         lines = islice(History(self._recorder.take_completed_ops()).format_lines(), 1, None)
         if self._history:
-            with history_file(Path(self._history), time.monotonic_ns()).open(
+            with history_file(Path(self._history), perf_counter_ns()).open(
                 "ab", buffering=0
             ) as file:
                 file.write("".join(f"{line}\n" for line in lines).encode())
@@ -113,11 +113,11 @@ class Caller:
 
         Raises WorldError if the client library fails to complete a call (ANSWER-1).
         """
-        started_ns = time.perf_counter_ns()
+        started_ns = perf_counter_ns()
         ended_ns: dict[object, int] = {}
         futures = self._loop.submit_all([(op, None) for op in ops], timeout_ms)
         for future in futures:
-            future.add_done_callback(lambda done: ended_ns.setdefault(done, time.perf_counter_ns()))
+            future.add_done_callback(lambda done: ended_ns.setdefault(done, perf_counter_ns()))
         return [self._await_result(future, timeout_ms, started_ns, ended_ns) for future in futures]
 
     def call(self, op: Op, timeout_ms: int) -> CallResult:
@@ -126,7 +126,7 @@ class Caller:
     def submit(self, op: Op, timeout_ms: int) -> Future[CallResult]:
         """Start one call without waiting for it."""
         outcome: Future[CallResult] = Future()
-        started_ns = time.perf_counter_ns()
+        started_ns = perf_counter_ns()
         future = self._loop.submit(op, timeout_ms)
         future.add_done_callback(
             lambda _: outcome.set_result(self._await_result(future, 0, started_ns, {}))
@@ -145,7 +145,7 @@ class Caller:
             refusal = error.refusal
             definite = error.definite
         # A future wakes its waiters before it runs its callbacks.
-        latency_ns = ended_ns.get(future, time.perf_counter_ns()) - started_ns
+        latency_ns = ended_ns.get(future, perf_counter_ns()) - started_ns
         return CallResult(value, refusal, definite, latency_ns)
 
 

@@ -34,6 +34,7 @@ from pinfold.core.runs import RECOMMENDED_RUN, RUNS_IN_MEMORY
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.units import format_size
+from pinfold.system.clock import monotonic
 from pinfold.workloads.audit import list_quiescence_blockers, load_stored_state
 from pinfold.workloads.client import WorkerOptions
 from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Progress
@@ -172,7 +173,7 @@ class WorkloadRun:
         self._kill_requests: queue.Queue[None] = queue.Queue()
         self._killed_holders: queue.Queue[PinHolder] = queue.Queue()
         self._holder_wanted = False
-        self._started_at = self._last_progress_at = time.monotonic()
+        self._started_at = self._last_progress_at = monotonic()
 
     def run(self) -> Report:
         """Start the cluster, run the workload, audit the result and return the report.
@@ -264,7 +265,7 @@ class WorkloadRun:
                 self._start_client(pool, cluster, index)
             self._start_helper_processes(pool, cluster)
             self._await_workers_ready(pool)
-            self._started_at = self._last_progress_at = time.monotonic()
+            self._started_at = self._last_progress_at = monotonic()
             if options.faults:
                 injector.start()
             while self._fraction_done() < 1 or not injector.is_finished:
@@ -272,7 +273,7 @@ class WorkloadRun:
                 self._handle_messages(pool, pool.poll(0.1), cluster, poller)
                 injector.raise_if_failed()
                 self._check_for_crash_or_stall(cluster, injector.down)
-            self.report.seconds = time.monotonic() - self._started_at
+            self.report.seconds = monotonic() - self._started_at
             injector.raise_if_failed()
             for worker, message in pool.shut_down(self.quiesce_timeout_s):
                 self._on_worker_message(worker, message)
@@ -332,9 +333,9 @@ class WorkloadRun:
         self._start_worker(pool, "mover", "mover", worker_options, "moves")
 
     def _await_workers_ready(self, pool: WorkerPool) -> None:
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = monotonic() + START_TIMEOUT_S
         while late := [worker.name for worker in pool.workers if not worker.ready]:
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise StartFailed(
                     f"{', '.join(late)} did not start within {START_TIMEOUT_S:.0f} s: the host may "
                     "be overloaded"
@@ -382,7 +383,7 @@ class WorkloadRun:
             if "holding" in message:
                 self._on_client_paused_with_pins(pool, worker, message["groups"], cluster)
             elif "done" in message:
-                self._last_progress_at = time.monotonic()
+                self._last_progress_at = monotonic()
                 self._progress.set_completed_requests(self._progress.done + 1)
                 for helper in (each for each in pool.workers if each.task):
                     helper.queue_task_for_helper_process()
@@ -437,7 +438,7 @@ class WorkloadRun:
                 f"{member.name} exited unexpectedly with code {member.exit_code}: "
                 f"{member.read_log_tail()}"
             )
-        if time.monotonic() - self._last_progress_at > STALL_TIMEOUT_S:
+        if monotonic() - self._last_progress_at > STALL_TIMEOUT_S:
             raise WorldError(
                 f"no progress for {STALL_TIMEOUT_S:.0f} s; {self._progress.done} of "
                 f"{len(self.requests)} requests completed"
@@ -486,9 +487,9 @@ class WorkloadRun:
         """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""
         configured = cluster.config.settings.stores.get(STORE)
         stores = {STORE: configured.path if configured else self.data / "stores" / STORE}
-        deadline = time.monotonic() + self.quiesce_timeout_s
+        deadline = monotonic() + self.quiesce_timeout_s
         unsettled = ["no status was received"]
-        while unsettled and time.monotonic() < deadline:
+        while unsettled and monotonic() < deadline:
             time.sleep(0.5)
             unsettled = list_quiescence_blockers(load_stored_state(cluster.store_folder), stores)
         self._check_for_crash_or_stall(cluster)

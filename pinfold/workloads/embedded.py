@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
-from time import perf_counter, perf_counter_ns
 from typing import Any
 
 from attrs import define
@@ -28,6 +27,7 @@ from pinfold.core.directory.state import DirectoryConfig, GroupRecord
 from pinfold.core.ids import Peer, Tier, slots_of
 from pinfold.core.plain import pack
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
+from pinfold.system.clock import perf_counter, perf_counter_ns
 from pinfold.workloads import generator
 from pinfold.workloads.report import Report, Sample
 from pinfold.workloads.trace import TraceRequest

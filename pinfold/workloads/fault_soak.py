@@ -35,6 +35,7 @@ from pinfold.loops.roles import ADMIN
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import key_file_path
+from pinfold.system.clock import monotonic, wall_time_ns
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
 from pinfold.transport.channel import find_cipher
 from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_availability
@@ -173,7 +174,7 @@ class FaultSoak(SoakRun):
         super().__init__(options, log)
         self._scenarios = [(kind, scenario) for kind in kinds for scenario in SCENARIOS[kind]]
         self._store = (
-            {f"stores.{STORE}.path": f"{bucket}/soak-{time.time_ns():x}"} if bucket else {}
+            {f"stores.{STORE}.path": f"{bucket}/soak-{wall_time_ns():x}"} if bucket else {}
         )
         self._random = random.Random(options.seed)
         self._baseline: list[ScoredCall] = []
@@ -221,7 +222,7 @@ class FaultSoak(SoakRun):
             load.fill_cache(
                 (TOTAL_MIB << 20) // (worker_options.group_blocks * worker_options.block_bytes)
             )
-            self._started_at = time.monotonic()
+            self._started_at = monotonic()
             for kind, scenario in self._shuffle_scenarios():
                 self._measure_baseline(cluster, load)
                 poller.poll_status()
@@ -238,7 +239,7 @@ class FaultSoak(SoakRun):
                 self._run_scenario(cluster, load, kind, scenario)
                 load.replace_oldest_pinned_groups()
                 caller.flush_history()
-                self._last_progress_at = time.monotonic()
+                self._last_progress_at = monotonic()
                 self._check_for_crash_or_stall(cluster)
                 report.seconds = self._last_progress_at - self._started_at
                 report.losses["acknowledged and held"] = load.held_ever
@@ -279,10 +280,10 @@ class FaultSoak(SoakRun):
         self._log(f"{fault.name}: {service}")
         for problem in service.list_missed_service_targets(faulty if scenario.detectable else ""):
             self._record_violation(f"{fault.name}: {problem}")
-        healed = time.monotonic()
+        healed = monotonic()
         cluster.heal()
         while any(line.symptoms for line in cluster.status().nodes):
-            if time.monotonic() > healed + RECOVER_S:
+            if monotonic() > healed + RECOVER_S:
                 self._record_violation(
                     f"{fault.name}: status still reports symptoms {RECOVER_S:.0f} s after the fault"
                 )
@@ -298,7 +299,7 @@ class FaultSoak(SoakRun):
                     self._record_violation(
                         f"DUR-1: {fault.name}: the pin on {put.group.hex()} at {node} was lost"
                     )
-        fault.recovery_s = time.monotonic() - healed
+        fault.recovery_s = monotonic() - healed
 
 
 def _count_streamed_bytes(cluster: ChaosCluster) -> int:

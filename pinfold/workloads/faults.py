@@ -30,6 +30,7 @@ from pinfold.core.ids import GroupId
 from pinfold.metrics import DIRECTORY
 from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
+from pinfold.system.clock import monotonic
 from pinfold.workloads.calls import Caller
 from pinfold.workloads.generator import RandomStream
 from pinfold.workloads.report import FaultRecord
@@ -194,13 +195,13 @@ class FaultInjector:
         """
         self._log(f"killing node {name} after {self.progress.done} requests")
         before = self._last_incarnation(name)
-        started = time.monotonic()
+        started = monotonic()
         self._kill_server(name)
         if not self.progress.wait_for_completed_requests(self.progress.done + down_requests):
             raise WorldError("the run ended while a node was down")
         self._restart_server(name)
         self._await_node_ready(name, incarnation_after=before)
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _crash_directory(self) -> float:
         """Kill and restart the directory.
@@ -209,11 +210,11 @@ class FaultInjector:
         """
         self._log(f"killing the directory after {self.progress.done} requests")
         self.poller.poll_status()
-        started = time.monotonic()
+        started = monotonic()
         self._kill_server(DIRECTORY)
         self._restart_server(DIRECTORY)
         self._await_directory_commit()
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _crash_client(self) -> float:
         """Kill a client that has pins, and wait until the directory releases them after the
@@ -227,10 +228,10 @@ class FaultInjector:
             f"client {holder.session} was killed with pins on {len(holder.groups)} groups, after "
             f"{self.progress.done} requests"
         )
-        started = time.monotonic()
-        while time.monotonic() - started < RECOVER_S and not self.progress.stopped:
+        started = monotonic()
+        while monotonic() - started < RECOVER_S and not self.progress.stopped:
             if not any(self._has_hold(holder.session, group) for group in holder.groups):
-                return time.monotonic() - started
+                return monotonic() - started
             time.sleep(POLL_S)
         raise WorldError(
             f"holds of the dead session {holder.session} remained after {RECOVER_S:.0f} s (HOLD-2)"
@@ -249,12 +250,12 @@ class FaultInjector:
         self._log(f"pausing node {name} after {self.progress.done} requests")
         self.pauses += 1
         before = self._last_incarnation(name)
-        started = time.monotonic()
+        started = monotonic()
         self.cluster.pause(name)
         self._await_lease_expiry(name)
         self.cluster.resume(name)
         self._await_node_ready(name, incarnation_after=before)
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _kill_server(self, name: str) -> None:
         self.kills += 1

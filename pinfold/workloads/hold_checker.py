@@ -12,7 +12,6 @@ evictable, and all groups are read at the end.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Iterable
 from itertools import compress, islice
 from typing import Any, Final
@@ -21,6 +20,7 @@ from pinfold.core.answers import Described, Referred
 from pinfold.core.client.calls import Do, GetGroup, PutDone
 from pinfold.core.commands import Ref, ReleaseRequest, Unref
 from pinfold.core.ids import GroupId, HoldId, NodeName, State
+from pinfold.system.clock import monotonic
 from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.client import (
@@ -105,7 +105,7 @@ class HoldChecker(ReplayingClient):
         The others are either lost or temporarily unreadable because of a fault.
         """
         requested = list(groups)
-        now = time.monotonic()
+        now = monotonic()
         unreadable = [
             group
             for batch in split_batches(requested, CALLS_IN_FLIGHT_MAX)

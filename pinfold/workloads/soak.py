@@ -42,6 +42,7 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Peer, Role, Tier
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.system.clock import monotonic, perf_counter_ns
 from pinfold.verify.history import History
 from pinfold.workloads.audit import load_stored_state
 from pinfold.workloads.calls import HISTORY_FILE_MINUTES, MINUTE_NS, history_file
@@ -194,7 +195,7 @@ class SoakFaultInjector(FaultInjector):
                     self.progress.done + self._rng.random_between(*FAULT_GAP_REQUESTS)
                 ):
                     return
-                if self.injected and time.monotonic() >= self.until:
+                if self.injected and monotonic() >= self.until:
                     return
                 yield remaining.pop(self._rng.random_below(len(remaining)))
 
@@ -238,7 +239,7 @@ class SoakFaultInjector(FaultInjector):
         self._log(f"stopping {name} after {self.progress.done} requests")
         self.poller.poll_status()
         before = self._last_incarnation(name)
-        started = time.monotonic()
+        started = monotonic()
         line = find_node_status(self.poller.latest, name)
         disk_slots = (
             sum(fill.capacity for fill in line.tiers if fill.tier is Tier.SSD)
@@ -253,7 +254,7 @@ class SoakFaultInjector(FaultInjector):
                 f"{name} exited with code {code} on shutdown: "
                 f"{self.cluster.member(name).read_log_tail()}"
             )
-        in_time = time.monotonic() - started < node_stop_s
+        in_time = monotonic() - started < node_stop_s
         self._loss_cause = LOSS_NODE_STOPPED
         self._disk_slots = disk_slots if in_time else 0
         self._restart_server(name)
@@ -261,30 +262,30 @@ class SoakFaultInjector(FaultInjector):
             self._await_directory_commit()
         else:
             self._await_node_ready(name, incarnation_after=before)
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _pause_directory(self) -> float:
         self._log(f"pausing the directory after {self.progress.done} requests")
-        started = time.monotonic()
+        started = monotonic()
         self.pauses += 1
         self.cluster.pause(DIRECTORY)
         self._sleep_random_duration(PAUSE_S)
         self.cluster.resume(DIRECTORY)
         self._await_directory_commit()
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _pause_client(self) -> float:
         """Pause a client past its lease, so that it must continue without its pins."""
         clients = self._clients()
         client = self._rng.choose(clients)
         self._log(f"pausing client {client.name} after {self.progress.done} requests")
-        started = time.monotonic()
+        started = monotonic()
         self.pauses += 1
         client.process.send_signal(signal.SIGSTOP)
         time.sleep(ClientConfig(Peer(""), (), "").lease_ms / 1_000 + 1)
         client.process.send_signal(signal.SIGCONT)
         self.progress.wait_for_completed_requests(self.progress.done + len(clients))
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _fill_disks(self, names: tuple[str, ...]) -> float:
         """Simulate full disks with a file size limit.
@@ -292,7 +293,7 @@ class SoakFaultInjector(FaultInjector):
         Limiting all nodes also makes the shared store appear full.
         """
         self._log(f"the disk of {', '.join(names)} is full after {self.progress.done} requests")
-        started = time.monotonic()
+        started = monotonic()
         for name in names:
             self._limit_file_size(
                 name,
@@ -308,7 +309,7 @@ class SoakFaultInjector(FaultInjector):
             return not status.trouble and all(line.alive and line.ready for line in status.nodes)
 
         self.poller.wait_for("writes succeed again after a full disk", is_healthy, RECOVER_S)
-        return time.monotonic() - started
+        return monotonic() - started
 
     def _limit_file_size(self, name: str, limit: int) -> None:
         resource.prlimit(
@@ -337,7 +338,7 @@ class SoakRun(WorkloadRun):
     def _prepare_cluster(self) -> ClusterOptions:
         self.history_folder.mkdir()
         for part in range(int(self.options.minutes / HISTORY_FILE_MINUTES) + EXTRA_HISTORY_FILES):
-            at_ns = time.monotonic_ns() + part * HISTORY_FILE_MINUTES * MINUTE_NS
+            at_ns = perf_counter_ns() + part * HISTORY_FILE_MINUTES * MINUTE_NS
             history_file(self.history_folder, at_ns).write_text(HISTORY_HEADER, encoding="utf-8")
         shown = ("minutes", "clients", "group_blocks", "block_bytes")
         self.report.settings = {name: getattr(self.options, name) for name in shown} | SETTINGS
@@ -352,7 +353,7 @@ class SoakRun(WorkloadRun):
     ) -> FaultInjector:
         return SoakFaultInjector(
             self.options.seed,
-            time.monotonic() + 60 * self.options.minutes,
+            monotonic() + 60 * self.options.minutes,
             cluster,
             poller,
             self._progress,
@@ -362,7 +363,7 @@ class SoakRun(WorkloadRun):
         )
 
     def _fraction_done(self) -> float:
-        return (time.monotonic() - self._started_at) / (60 * self.options.minutes)
+        return (monotonic() - self._started_at) / (60 * self.options.minutes)
 
     def _assign_requests(self, pool: WorkerPool, injector: FaultInjector) -> None:
         """Refill the request queue, which never runs out in a soak test, and assign requests."""

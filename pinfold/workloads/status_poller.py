@@ -18,6 +18,7 @@ from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
 from pinfold.processes import probe
 from pinfold.settings.keys import load_client_key
+from pinfold.system.clock import monotonic
 
 POLL_S: Final = 0.25
 TIMEOUT_MS: Final = 1_000
@@ -84,8 +85,8 @@ class StatusPoller:
         self, description: str, check: Callable[[StatusReport], bool], timeout_s: float
     ) -> None:
         """Poll until the status satisfies `check`. Raises WorldError on timeout."""
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline and not self._stop.is_set():
+        deadline = monotonic() + timeout_s
+        while monotonic() < deadline and not self._stop.is_set():
             status = self.poll_status()
             if status is not None and check(status):
                 return

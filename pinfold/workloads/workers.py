@@ -11,7 +11,6 @@ import os
 import selectors
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Any, Final, Self
 from attrs import define, field
 
 from pinfold.core.errors import WorldError
+from pinfold.system.clock import monotonic
 from pinfold.workloads import generator
 from pinfold.workloads.trace import TraceRequest, read_trace, sort_by_timestamp
 
@@ -153,8 +153,8 @@ class WorkerPool:
         for worker in self.workers:
             assert worker.process.stdin is not None
             worker.process.stdin.close()
-        deadline = time.monotonic() + timeout_s
-        while self.workers and time.monotonic() < deadline:
+        deadline = monotonic() + timeout_s
+        while self.workers and monotonic() < deadline:
             messages += self.poll(0.2)
         if self.workers:
             raise WorldError(f"{self.workers[0].name} did not exit")

@@ -62,7 +62,7 @@ class SharedStoreChecks:
 
     def test_scrubbing_deletes_only_corrupt_objects(self, monkeypatch):
         """Each object is read once per scrub interval."""
-        monkeypatch.setattr(shared, "time", count().__next__)
+        monkeypatch.setattr(shared, "wall_time", count().__next__)
         monkeypatch.setattr(shared, "SCRUB_S", 300)
         store = self.fresh()
         good = self.sample(1)

@@ -271,7 +271,7 @@ def test_drain_waits_only_while_it_advances(
         )
         with monkeypatch.context() as patch:
             patch.setattr(moves, "_count_copies_left", release_one_and_count)
-            patch.setattr("pinfold.cli.moves.clock_ms", lambda: sum(polls))
+            patch.setattr("pinfold.cli.moves.monotonic_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.moves.STALL_POLL_MS", 300)
             assert "1 copies are left" in drain("--timeout=9m", "--stall=30s", code=None).err
         assert len(polls) == 5

@@ -101,6 +101,11 @@ HOST_PATH = re.compile(
     "(?<![\\w.~])/(?:" + "|".join(["home", "root", "work", "Users", "farm"]) + ")/"
 )
 
+CLOCK_READ = re.compile(
+    r"time\.(monotonic|perf_counter|time|clock_gettime|process_time|thread_time)(_ns)?"
+    r"|(\w+\.)*date(time)?\.(now|utcnow|today)"
+)
+
 INVARIANT_ID = re.compile(
     r"\b(?:CALL|OWN|EPOCH|FENCE|INV|COPY|BYTES|USE|HOLD|ONCE|REFUSE|MOVE|DUR|CAP|LEASE|LENT|CHAIN|REPL|RUN|PURGE|ROUTE|ANSWER|LIVE|QUIET|DET|LIN"
     r"|BATCH|QUERY|WAIT|PREFIX|ROLLBACK|FLUSH|EVICT|TTL|TENANT|QUOTA|LIMIT|DRAIN|HOT"
@@ -204,6 +209,37 @@ def test_each_large_library_is_declared_in_a_package_extra() -> None:
     }
     # "pinfold" is listed where one extra includes other extras.
     assert declared - {"pinfold"} == set(HEAVY_LIBRARIES) - ENGINES
+
+
+def list_clock_reads(path: Path) -> Iterator[int]:
+    """Yield the lines that use more of the module `time` than `sleep`, or ask for today's date."""
+    for node in ast.walk(parse_file(path)):
+        if isinstance(node, ast.ImportFrom) and node.module == "time":
+            used = [f"time.{alias.name}" for alias in node.names]
+        elif isinstance(node, ast.Attribute):
+            used = [ast.unparse(node)]
+        else:
+            continue
+        if any(map(CLOCK_READ.fullmatch, used)):
+            yield node.lineno
+
+
+def test_only_the_clock_module_reads_the_time() -> None:
+    readers = {
+        path_relative_to_repository(path)
+        for path in source_files(*PACKAGES)
+        if any(list_clock_reads(path))
+    }
+    assert readers == {"pinfold/system/clock.py"}
+
+
+def test_only_tests_replace_the_clock() -> None:
+    users = [
+        path_relative_to_repository(path)
+        for path in source_files(*PACKAGES)
+        for _ in re.findall("set_monotonic_source", path.read_text())
+    ]
+    assert users == ["pinfold/system/clock.py"]
 
 
 def test_core_calls_no_nondeterministic_builtin() -> None:

@@ -16,8 +16,8 @@ LOG = logging.getLogger(__name__)
 @pytest.fixture
 def settle(monkeypatch):
     """Return a function that polls before and after the time in which a file becomes stable."""
-    clock = SimpleNamespace(now=0, monotonic_ns=lambda: clock.now)
-    monkeypatch.setattr(watching, "time", clock)
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setattr(watching, "monotonic_ns", lambda: clock.now)
 
     def poll_twice(poll):
         assert poll() is None

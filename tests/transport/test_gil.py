@@ -14,7 +14,7 @@ from pinfold.transport.base import MIB
 @pytest.mark.parametrize(("step_s", "pieces"), [(1e-5, [33, 33]), (1e-3, [4, 1])])
 def test_pieces_grow_beside_a_busy_thread_and_shards_release_the_gil(monkeypatch, step_s, pieces):
     monkeypatch.setattr(gil, "_Contention", type("Fresh", (), {"slow_pieces": 0, "until_s": 0}))
-    monkeypatch.setattr(gil, "monotonic", count(1, step_s).__next__)
+    monkeypatch.setattr(gil, "perf_counter", count(1, step_s).__next__)
     monkeypatch.setattr(gil.sys, "getswitchinterval", lambda: 0.0005)
     data = os.urandom(MIB) * 32 + b"tail"
     splits = [list(gil.split_work(len(data))) for _ in pieces]

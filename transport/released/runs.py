@@ -14,11 +14,11 @@ from typing import Final
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import Peer
 from pinfold.core.requests import Write
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import BadBytes, Destination, Limits, Oversize
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import REGIONS_MAX, Envelope, RunItem, WriteRun, check_block_sizes
 from pinfold.transport.listener import Listener
-from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.queues import InboundLink
 from pinfold.transport.reactor import ConnectionKey
 from pinfold.transport.released.regions import map_region

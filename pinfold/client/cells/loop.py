@@ -21,7 +21,7 @@ from pinfold.client.cells.member import MemberLoop
 from pinfold.client.cells.plans import needs_plan_in_one_cell, plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
-from pinfold.client.loop import Loop, clock_ms
+from pinfold.client.loop import Loop
 from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
@@ -33,6 +33,7 @@ from pinfold.loops.interrupts import can_be_interrupted
 from pinfold.loops.streams.callers import WAITING_CALLER
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import CellFile, Cells, find_cell, open_cell_file, parse_cell_endpoints
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import SharedMappings
 from pinfold.transport.interface import NO_SHARED_MEMORY
 
@@ -104,7 +105,7 @@ class CellLoop(Loop):
                     [cell for cell in cells.values() if cell not in existing], False, 0
                 )
                 raise
-            until = clock_ms() + self.config.timeout_ms
+            until = monotonic_ms() + self.config.timeout_ms
             self._removed = {
                 cell: self._removed.get(cell, until)
                 for cell in existing
@@ -146,7 +147,7 @@ class CellLoop(Loop):
             stripped = [(stripper.apply(op), finish) for op, finish in ops]
             if stripper.named_cells <= {cell.name}:  # otherwise a plan reports the wrong cell
                 return cell.loop.submit_all(stripped, timeout_ms, closing=closing)
-        deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
+        deadline_ms = monotonic_ms() + (timeout_ms or self.config.timeout_ms)
         started = [
             CellCall(
                 plan_op_across_cells(self.router, op),
@@ -197,10 +198,10 @@ class CellLoop(Loop):
             if None in ready:
                 return
             ready.clear()
-            if clock_ms() >= maintenance_ms:
+            if monotonic_ms() >= maintenance_ms:
                 with self._cells_lock, suppress(ConnectionEnded):
                     self._run_maintenance()
-                maintenance_ms = clock_ms() + MAINTENANCE_MS
+                maintenance_ms = monotonic_ms() + MAINTENANCE_MS
 
     def _dispatch(self, ready: Sequence[Any]) -> None:
         continued = [each for each in ready if isinstance(each, CellCall)]
@@ -213,7 +214,7 @@ class CellLoop(Loop):
         for cell in self.router.cells.values():
             if cell.unresponsive and self._probes[cell].done():
                 self._probes[cell] = probe_cell(cell, (), self.router.options.cell_wait_ms)
-        for cell in [cell for cell, until in self._removed.items() if until <= clock_ms()]:
+        for cell in [cell for cell, until in self._removed.items() if until <= monotonic_ms()]:
             cell.loop.stop(end_session=not self.config.session_name, timeout_ms=MAINTENANCE_MS)
             del self._removed[cell], self._probes[cell]
         if self._file is not None:

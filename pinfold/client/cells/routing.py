@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from threading import Lock
-from time import monotonic
 from typing import Any, Final
 
 from attrs import define, field
@@ -23,6 +22,7 @@ from pinfold.client.shared_memory import LocalReader
 from pinfold.core.ids import GroupId, Key
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import ROUTE_BY, ROUTINGS
+from pinfold.system.clock import monotonic
 
 REMEMBERED_MAX: Final = 131_072
 WARN_S: Final = 60.0

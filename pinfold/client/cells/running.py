@@ -16,7 +16,6 @@ from pinfold.client.calls import CLIENT_PLACEHOLDER
 from pinfold.client.cells import labels
 from pinfold.client.cells.routing import Cell, Router
 from pinfold.client.cells.steps import CellOutcome, Plan, Probe, TimedOp
-from pinfold.client.loop import clock_ms
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Done, Op
 from pinfold.loops.client.loop import (
@@ -24,6 +23,7 @@ from pinfold.loops.client.loop import (
     CallFuture,
     make_ops_to_release_result_holds,
 )
+from pinfold.system.clock import monotonic_ms
 
 Listener = Callable[[Any], None]
 
@@ -121,7 +121,7 @@ def submit_call_steps_by_cell(
     """Submit the calls' steps, batched by cell. Each step's timeout is at least
     `min_timeout_ms`.
     """
-    now = clock_ms()
+    now = monotonic_ms()
     batches: dict[tuple[Cell, int], list[tuple[CellCall, Op]]] = {}
     probes: dict[Cell, list[tuple[dict[Any, None], list[Listener]]]] = {}
     for call in calls:

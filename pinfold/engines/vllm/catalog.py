@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -26,6 +25,7 @@ from pinfold.engines.vllm.model import (
 )
 from pinfold.engines.vllm.request_lookup import RequestLookup
 from pinfold.settings.units import parse_duration_ms
+from pinfold.system.clock import monotonic
 
 METRIC: Final = "vllm:pinfold_chunks"
 TIMES: Final = "vllm:pinfold_seconds"
@@ -96,12 +96,12 @@ class HandoffWait:
     def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
         self._poll = poll
         self._reply = poll()
-        self._last_poll_s = time.monotonic()
+        self._last_poll_s = monotonic()
         self._deadline = self._last_poll_s + wait_s
 
     def is_finished(self) -> bool:
         """Return whether all chunks are readable, the cluster is unreachable, or time is up."""
-        now = time.monotonic()
+        now = monotonic()
         if now >= self._deadline:
             return True
         if self._reply.done():

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from time import monotonic
 from typing import Any
 
 from attrs import define
@@ -38,6 +37,7 @@ from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import log
 from pinfold.engines.vllm.transfer import Transfer
+from pinfold.system.clock import monotonic
 
 
 @define

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
 from itertools import count
-from time import monotonic
 from typing import Any, Final
 
 from vllm.v1.kv_offload.base import LookupResult, get_offload_group_idx, make_offload_key
 
 from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
+from pinfold.system.clock import monotonic
 
 OUTDATED_S: Final = 10.0
 """A request that has been queued for longer looks its prompt up again."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, Final
 
 from attrs import define, field
@@ -16,6 +16,7 @@ from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Peer
 from pinfold.core.limits import PRIORITIES
 from pinfold.core.requests import Blocks, EndWrite, NodeRefused, Read, Write
+from pinfold.system.clock import monotonic
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, LIMITS, MIB, BadBytes, Oversize
 from pinfold.transport.buffers import flatten_buffers

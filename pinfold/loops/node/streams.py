@@ -40,13 +40,13 @@ from pinfold.loops.node.stream_slots import NO_REPLY, GuardedSlots
 from pinfold.loops.node.stream_threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
 from pinfold.loops.streams.jobs import ThreadWorkers
 from pinfold.loops.streams.pool import CHECK_MS, StreamPool
+from pinfold.system.clock import monotonic_ms
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
 from pinfold.transport.channel import BadFrame
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.frames import SMALL_BYTES, FramePool
 from pinfold.transport.keys import public_key_of
-from pinfold.transport.polled import monotonic_ms
 from pinfold.transport.streams import NODE_STALL_S, Batch, Handshake, Stream
 
 if TYPE_CHECKING:

@@ -6,13 +6,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-
-class AwaitedCall(Protocol):
-    """What a waiting thread needs of a call's future."""
-
-    def notify_when_done(self, queue: SimpleQueue[Any], /) -> bool: ...
+from pinfold.loops.interrupts import InterruptibleFuture
 
 
 class Caller:
@@ -23,11 +19,11 @@ class Caller:
 
     def __init__(self, *, is_waiting: bool = False) -> None:
         self.is_waiting = is_waiting
-        self.calls: Sequence[Any] = ()
+        self.calls: Sequence[InterruptibleFuture[Any]] = ()
         """The calls that its thread blocks on, known even if their submission is interrupted."""
         self.jobs: SimpleQueue[Any] = SimpleQueue()
 
-    def work_until_done(self, calls: Sequence[AwaitedCall], timeout_s: float) -> None:
+    def work_until_done(self, calls: Sequence[InterruptibleFuture[Any]], timeout_s: float) -> None:
         """Run jobs until the calls are done, or nothing has happened for `timeout_s`."""
         jobs = self.jobs
         with suppress(Empty):

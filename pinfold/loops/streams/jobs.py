@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
-from time import monotonic
 from typing import Final, cast
 
 from pinfold.core.errors import PeerError
 from pinfold.core.evolve import evolve
 from pinfold.core.requests import Blocks, NodeRefused, Payload, Read, Write
 from pinfold.loops.streams.transfers import Ending, IdleStream, Job, JobState, Transfer
+from pinfold.system.clock import monotonic
 from pinfold.system.gil import is_gil_contended
 from pinfold.transport.base import LIMITS, MIB, BadBytes
 from pinfold.transport.buffers import allocate_buffer

@@ -14,6 +14,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.bypass import BypassLog
 from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay
 from pinfold.testing.chaos.resources import install_thread_limit
@@ -90,10 +91,8 @@ class Agent(Resolver):
             return self._previous.make_dns_lookup(address)
 
         def resolve_to_relay_address() -> list[str]:
-            started = time.monotonic()
-            while time.monotonic() < started + sum(
-                self._rules.matching_rule_values("dns", *route[:2])
-            ):
+            started = monotonic()
+            while monotonic() < started + sum(self._rules.matching_rule_values("dns", *route[:2])):
                 time.sleep(POLL_S)
             return [f"tcp://{HOST}:{self.get_relay_port(*route)}"]
 

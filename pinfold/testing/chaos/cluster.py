@@ -27,6 +27,7 @@ from pinfold.processes.cluster import (
 )
 from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.settings.sources import Config
+from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.agent import (
     ACTOR,
     Agent,
@@ -256,9 +257,9 @@ class ChaosCluster(LocalCluster):
 
     def wait_until(self, condition: Callable[[], object], timeout_ms: int = 30_000) -> None:
         """Poll `condition` until it is true. Raises TimeoutError."""
-        deadline = time.monotonic() + timeout_ms / 1_000
+        deadline = monotonic() + timeout_ms / 1_000
         while not condition():
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise TimeoutError(f"the condition was not met within {timeout_ms} ms")
             time.sleep(5 * POLL_S)
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from contextlib import suppress
 from threading import Lock, Thread
 from typing import Final
 
+from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.rules import POLL_S, Rules
 
 HOST: Final = "127.0.0.1"
@@ -117,8 +117,8 @@ class Relay:
         buffer = memoryview(bytearray(CHUNK_BYTES))
         with suppress(OSError):
             while count := await self._loop.sock_recv_into(sock, buffer):
-                await chunks.put((time.monotonic(), bytes(buffer[:count])))
-        await chunks.put((time.monotonic(), b""))
+                await chunks.put((monotonic(), bytes(buffer[:count])))
+        await chunks.put((monotonic(), b""))
 
     async def _forward_chunks(
         self,
@@ -137,7 +137,7 @@ class Relay:
             while (  # noqa: ASYNC110
                 remaining := read_at
                 + sum(rules.matching_rule_values("latency", *path))
-                - time.monotonic()
+                - monotonic()
             ) > 0:
                 await asyncio.sleep(min(remaining, POLL_S))
             # Poll, because another process changes the rules.
@@ -172,7 +172,7 @@ class Relay:
             size = len(data)
             if rates := self._rules.matching_rule_values("bandwidth", *path):
                 size = min(size, int(min(rates) * SLICE_S) + 1)
-                now = time.monotonic()
+                now = monotonic()
                 until = self._busy_until[path] = max(
                     now, self._busy_until.get(path, 0)
                 ) + size / min(rates)

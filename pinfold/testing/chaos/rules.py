@@ -10,6 +10,8 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, NamedTuple
 
+from pinfold.system.clock import monotonic
+
 ANY: Final = "*"
 POLL_S: Final = 0.02
 """How often a blocked operation checks whether its fault has ended."""
@@ -67,12 +69,12 @@ class Rules:
         Only one thread polls at a time. A slow store blocks a hundred threads of a node, and their
         polling would itself slow the node down.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = monotonic() + timeout_s
         lock = self._poll_locks.setdefault(os.getpid(), Lock())
         if not lock.acquire(timeout=timeout_s):
             return
         try:
-            while self.version == version and (remaining := deadline - time.monotonic()) > 0:
+            while self.version == version and (remaining := deadline - monotonic()) > 0:
                 time.sleep(min(remaining, POLL_S))
         finally:
             lock.release()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import wraps
@@ -14,6 +13,7 @@ from pinfold.backends.base import StoreFull
 from pinfold.backends.tier import TierRefused
 from pinfold.backends.tiers.files import translate_os_errors
 from pinfold.core.driver import Outcome
+from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.rules import Rule, Rules
 
 WRITE_CALLS: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
@@ -97,13 +97,13 @@ class StorageFaults:
         return call_with_faults
 
     def _apply_faults(self, call: str, file: Any) -> None:
-        started = time.monotonic()
+        started = monotonic()
         while True:
             version = self._rules.version
             rules = self._matching_rules(file)
             kinds = {rule.kind for rule in rules}
             delay = sum(rule.value for rule in rules if call in DATA_CALLS)
-            remaining = started + delay - time.monotonic()
+            remaining = started + delay - monotonic()
             if "hang" in kinds:
                 self._rules.wait_for_change(version, RECHECK_S)
             elif remaining > 0:

@@ -12,7 +12,6 @@ import multiprocessing
 import platform
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import as_completed
 from datetime import UTC, datetime
@@ -23,6 +22,7 @@ from typing import Final
 from attrs import asdict, define, fields_dict
 
 from pinfold.core.errors import WorldError
+from pinfold.system.clock import perf_counter, wall_time
 from pinfold.verify.checker.check import TOPICS, WorldResult, check_world, format_budgets
 from pinfold.verify.checker.generated_worlds import list_generated_names
 from pinfold.verify.checker.world_file import WorldFile
@@ -115,12 +115,12 @@ def _check_world_with_progress(
     file: WorldFile, states_max: int, progress_interval_s: float
 ) -> WorldResult:
     """Check one world in a worker process, and report progress on stderr."""
-    started = time.perf_counter()
+    started = perf_counter()
     last = started
 
     def report_progress(states: int, frontier: int, depth: int) -> None:
         nonlocal last
-        now = time.perf_counter()
+        now = perf_counter()
         if now - last >= progress_interval_s:
             last = now
             rate = int(states / (now - started))
@@ -218,9 +218,10 @@ def format_results_section(results: Sequence[WorldResult], jobs: int) -> list[st
         for result in results
         if result.outcome not in ("FINE", "INCOMPLETE")
     ]
+    today = datetime.fromtimestamp(wall_time(), UTC)
     return [
         (
-            f"{datetime.now(UTC):%Y-%m-%d}, commit {_current_git_commit()}, Python "
+            f"{today:%Y-%m-%d}, commit {_current_git_commit()}, Python "
             f"{platform.python_version()}, {jobs} worlds at a time."
         ),
         "",

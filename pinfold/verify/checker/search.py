@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import gc
 import re
-import time
 from array import array
 from collections.abc import Callable
 from enum import IntEnum
@@ -22,6 +21,7 @@ from typing import Any, Final, Protocol, cast
 from attrs import define, field
 
 from pinfold.core.errors import InvariantViolation
+from pinfold.system.clock import perf_counter
 
 Key = Any
 """A hashable value that identifies a state of a world."""
@@ -153,7 +153,7 @@ def explore(
     """
     result = SearchResult()
     graph = _StateGraph()
-    started = time.perf_counter()
+    started = perf_counter()
     deadline = started + seconds_max if seconds_max else 0.0
     gc_was_enabled = gc.isenabled()
     gc.disable()
@@ -181,7 +181,7 @@ def explore(
         elif result.outcome is CheckOutcome.FINE:
             result.outcome = CheckOutcome.INCOMPLETE
             _detect_livelock(world, graph, result)
-        result.seconds = time.perf_counter() - started
+        result.seconds = perf_counter() - started
         return result
     finally:
         if gc_was_enabled:
@@ -219,7 +219,7 @@ def _search_breadth_first(
         next_level: list[Key] = []
         for state in level:
             if len(numbers) > states_max or (
-                deadline and not index & 255 and time.perf_counter() > deadline
+                deadline and not index & 255 and perf_counter() > deadline
             ):
                 result.limit = f"{states_max} states" if len(numbers) > states_max else "time"
                 return

@@ -13,7 +13,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -23,6 +22,7 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.errors import WorldError
+from pinfold.system.clock import perf_counter
 from pinfold.verify.checker.search import CheckOutcome, Explorable, explore
 from pinfold.verify.checker.state_view import format_step_summary
 from pinfold.verify.checker.world import World
@@ -222,10 +222,10 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     if name == LOCK:
-        started = time.perf_counter()
+        started = perf_counter()
         found = check_module(name)
         invariant = found.what.partition(":")[0] if found.steps else ""
-        seconds = round(time.perf_counter() - started, 3)
+        seconds = round(perf_counter() - started, 3)
         return LessonResult(
             name, found.outcome, invariant, found.what, found.steps, found.states, seconds
         )

@@ -19,7 +19,6 @@ that it contradicts.
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -28,6 +27,7 @@ from typing import Final
 
 from attrs import define, field
 
+from pinfold.system.clock import perf_counter
 from pinfold.verify.history.format import ACQUIRES, RELEASES, History, HistoryVerdict, Op, Violation
 from pinfold.verify.history.search import (
     SEARCH_STEPS_MAX,
@@ -46,7 +46,7 @@ def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVe
     If a response lacks the revision that would order it, all orderings of its group's operations
     are searched, for up to `budget` steps per group.
     """
-    started = time.perf_counter()
+    started = perf_counter()
     violations = tuple(violation for rule in RULES for violation in islice(rule(history), 1))
     status = "violated" if violations else "ok"
     unordered = [op for op in history.ops if not is_checkable_by_revision_order(op)]
@@ -75,7 +75,7 @@ def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVe
         len(sessions),
         f"{bounds}; {clock}; {completeness}",
         violations,
-        time.perf_counter() - started,
+        perf_counter() - started,
     )
 
 

@@ -23,12 +23,12 @@ from math import inf
 from operator import contains
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import monotonic
 from typing import Any, Final
 
 from attrs import asdict, define, evolve, field
 
 from pinfold.core.errors import InvariantViolation, PinfoldError
+from pinfold.system.clock import monotonic
 from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator.actions import argument_ranges

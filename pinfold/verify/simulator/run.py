@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
-from time import monotonic
 from typing import Any, Final
 
 from attrs import define, evolve, field
 
 from pinfold.core.errors import PinfoldError
+from pinfold.system.clock import monotonic
 from pinfold.transport.inproc import Faults
 from pinfold.verify.constants import replace_constants
 from pinfold.verify.simulator.actions import (

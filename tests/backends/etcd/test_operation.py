@@ -13,7 +13,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from select import select
 from threading import Thread
-from types import SimpleNamespace
 
 import pytest
 
@@ -122,8 +121,7 @@ def test_replaced_channels_are_closed(etcd_server):
 
 
 def test_denied_compaction_is_reported_until_etcd_compacts_by_itself(tmp_path, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 1)
-    monkeypatch.setattr(etcd_compaction, "time", clock)
+    monkeypatch.setattr(etcd_compaction, "monotonic", lambda: 1)
     with EtcdServer(tmp_path) as server:
         etcd = server.client("/pinfold/0", **server.enable_login(tmp_path))
         compactor = Compactor(etcd, 120)
@@ -143,7 +141,9 @@ def test_denied_compaction_is_reported_until_etcd_compacts_by_itself(tmp_path, m
         server.run_etcdctl("--user=root:r", "compact", str(revision))
         compactor.step()
         assert not compactor.is_denied
-        clock.monotonic = lambda: 2 + etcd_compaction.AUTO_COMPACTION_S
+        monkeypatch.setattr(
+            etcd_compaction, "monotonic", lambda: 2 + etcd_compaction.AUTO_COMPACTION_S
+        )
         compactor.step()
         assert compactor.is_denied
 
