@@ -45,4 +45,5 @@ def test_stores_loads_and_moves_between_releases(old):
             assert counters["process.streams.sent_bytes"] >= reads * 4 * MIB
         with connect(cluster, "admin") as cache:
             cache.stat(endpoint := cluster.nodes["old"].endpoint)
-            assert not cache._loop.transport.find_stream_address(endpoint).offer.is_version_2
+            offer = cache._loop.transport.find_stream_address(endpoint).offer
+            assert offer.is_version_2 is (old.name != "release-0.5")
