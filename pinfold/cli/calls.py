@@ -12,15 +12,14 @@ from typing import Any, Final, Self
 
 from pinfold.cli.common import CliContext
 from pinfold.client import make_zmq_wire, open_loop
-from pinfold.client.cells.loop import CellLoop
 from pinfold.client.cells.routing import LOG
 from pinfold.client.loop import CallFailed
 from pinfold.core.answers import StatusReport
-from pinfold.core.client import Client, calls
+from pinfold.core.client import calls
 from pinfold.core.commands import Status
 from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Peer
+from pinfold.core.ids import Peer, SessionId
 from pinfold.loops.client.loop import CallFuture
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import ConfigError
@@ -90,17 +89,15 @@ class CliConnection:
                 signal.signal(signal.SIGTERM, self._previous_handler)
 
     @property
-    def machine(self) -> Client:
-        """The client state machine. Only inspect it: it belongs to the connection's thread."""
-        return self._loop.machine
+    def session_id(self) -> SessionId:
+        """The ID of the session. It is 0 if none is open yet, or if each cell has its own."""
+        if self._loop.cells:
+            return SessionId(0)
+        return self.collect(lambda state: (state.session.id,))[0]
 
     @property
     def unresponsive_cells(self) -> list[str]:
-        return (
-            [name for name, cell in self._loop.router.cells.items() if cell.unresponsive]
-            if isinstance(self._loop, CellLoop)
-            else []
-        )
+        return [name for name, responds in self._loop.cells.items() if not responds]
 
     def call(self, op: calls.Op, timeout_ms: int = 0) -> Any:
         """Run one operation, and return the `value` of its `Done`.

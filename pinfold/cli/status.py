@@ -565,9 +565,8 @@ def _print_command_explanation(cli: CliContext, session: str, body: commands.Bod
             # A hold can be released only in the session that owns it. Join that session first, by
             # sending a command that has no effect.
             conn.send_command(commands.ReleaseRequest(""))
-        session_id = conn.machine.state.session.id  # 0 if no session is open yet
         explanation: answers.Explained = conn.send_query(
-            commands.Explain(conn.config.client, "", session_id, body)
+            commands.Explain(conn.config.client, "", conn.session_id, body)
         )
     verdict = (
         f"refused: {explanation.refusal}"

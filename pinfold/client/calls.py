@@ -16,7 +16,6 @@ from attrs import define
 from pinfold.backends.checksums import compute_checksums
 from pinfold.client.buffers import ReadTarget
 from pinfold.client.device import LocalDevice, choose_checksum, prepare_payload
-from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import (
     Ask,
@@ -47,6 +46,7 @@ from pinfold.core.ids import (
     group_id,
 )
 from pinfold.core.requests import NodeStat, NodeStatus
+from pinfold.loops.client.future import CallFailed
 from pinfold.loops.reads import VerifiedPayload
 from pinfold.settings.units import parse_rate, parse_size_bytes
 from pinfold.transport.base import LIMITS

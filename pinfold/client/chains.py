@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from pinfold.client import calls
 from pinfold.client.calls import Group, Request
-from pinfold.client.loop import CallFailed
 from pinfold.core import commands
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
 from pinfold.core.ids import GroupId, Key, NodeName
+from pinfold.loops.client.future import CallFailed
 
 LOOKUP_MAX: Final = 4_096
 """Maximum groups per message: the default of `directory.locate_groups_max`."""

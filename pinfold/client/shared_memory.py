@@ -11,20 +11,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from mmap import mmap
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
 from pinfold.backends.tiers.slab import Slab, SlabEntry
 from pinfold.client.buffers import Buffer, ReadTarget
 from pinfold.client.calls import Request
-from pinfold.client.loop import Loop
+from pinfold.client.device import LocalDevice
 from pinfold.core.answers import Route
-from pinfold.core.client import routes
+from pinfold.core.client import Client, routes
 from pinfold.core.client.calls import GetGroup, GotGroup, Op
 from pinfold.core.client.get import needs_pin
-from pinfold.core.ids import Peer, Tier
+from pinfold.core.client.state import ClientConfig
+from pinfold.core.ids import CopyId, Peer, Tier
 from pinfold.core.runs import find_stretches
 from pinfold.system.gil import is_gil_contended, should_keep_gil
+from pinfold.transport.base import SharedMappings
 from pinfold.transport.buffers import (
     POOLED_BYTES_MIN,
     allocate_buffer,
@@ -42,10 +44,27 @@ Location = tuple[Slab, Peer, SlabEntry]
 """A node's shared memory, the node's address, and a chunk in that memory."""
 
 
+class MappingLoop(Protocol):
+    """A client loop whose transport may have mapped the memory of nodes."""
+
+    config: ClientConfig
+    machine: Client
+
+    @property
+    def shared_memory(self) -> SharedMappings: ...
+
+    @property
+    def device(self) -> LocalDevice | None: ...
+
+    def record_local_read(
+        self, node: Peer, copy: CopyId, first_block: int, chunks: int
+    ) -> None: ...
+
+
 class LocalReader:
     """Reads groups from shared memory or from an in-process HBM tier. Thread-safe."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: MappingLoop) -> None:
         self._loop = loop
 
     def read(self, request: Request[T]) -> T | None:

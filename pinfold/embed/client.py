@@ -15,8 +15,9 @@ from typing import Any, Unpack
 from pinfold.client.aio import AsyncConnection, _run_in_thread
 from pinfold.client.calls import Group, to_group_id, verify_checksums
 from pinfold.client.connection import Connection, ConnectionBase, build_client_config
-from pinfold.client.loop import GRACE_MS, Loop
+from pinfold.client.loop import LoopRunner
 from pinfold.client.options import ClientOptions
+from pinfold.client.runner import GRACE_MS
 from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
@@ -31,14 +32,13 @@ from pinfold.transport.base import MisuseError
 from pinfold.transport.released.wires import LoopWire
 
 
-class _SteppedLoop(Loop):
+class _SteppedLoop(LoopRunner):
     """A connection's loop that the host steps."""
 
     has_run = False
 
     def __init__(self, config: ClientConfig, wire: LoopWire, clock_ms: Callable[[], int]) -> None:
-        self._init_state(config)
-        self._clock_ms = clock_ms
+        super().__init__(config, clock_ms)
         self._thread = threading.current_thread()
         self.has_stopped = threading.Event()
         self.attach_wire(wire)
@@ -56,14 +56,20 @@ class _SteppedLoop(Loop):
             if monotonic_ms() > deadline_ms:
                 raise MisuseError("the client is not running: start `ServingThread(client, send)`")
             time.sleep(0.001)
-        if self._is_in_io_thread():
+        if self.is_in_io_thread():
             raise MisuseError("the thread that steps a client must not block on it: use `submit`")
         return super().run_calls(ops, timeout_ms)
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
         self.stop(end_session=end_session, timeout_ms=timeout_ms)
-        if self.has_run and not self._is_in_io_thread():
+        if self.has_run and not self.is_in_io_thread():
             self.has_stopped.wait((timeout_ms + GRACE_MS) / 1_000)
+
+    def end(self, cause: EndpointStopped) -> None:
+        """Fail the pending calls and all later ones, because the host has stopped stepping."""
+        self._cause = cause
+        self.shut_down()
+        self.has_stopped.set()
 
 
 class _ClientBase(Endpoint, ConnectionBase):
@@ -120,9 +126,7 @@ class _ClientBase(Endpoint, ConnectionBase):
 
     def _stop(self, reason: str = "") -> None:
         super()._stop(reason)
-        self._loop._cause = EndpointStopped(self.stopped)
-        self._loop.shut_down()
-        self._loop.has_stopped.set()
+        self._loop.end(EndpointStopped(self.stopped))
 
 
 class ClientEndpoint(_ClientBase, AsyncConnection):

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
 from pinfold.client.loop import Loop
-
-if TYPE_CHECKING:
-    from pinfold.embed.local import _LocalWire
+from pinfold.loops.logs import Log
 
 THREAD_NAME: Final = "pinfold-exit"
+
+
+class _FlushingWire(Protocol):
+    """The transport of a `LocalCache`, which is closed once its node has flushed."""
+
+    is_closed: bool
+    log: Log
 
 
 def flush_at_exit(cache: object, loop: Loop, timeout_ms: int) -> None:
@@ -36,13 +40,13 @@ def _run_last(flush: Callable[[], object]) -> None:
 
 
 def _close_or_warn(get_loop: Callable[[], Loop | None], timeout_ms: int) -> None:
-    if (loop := get_loop()) is None or loop._process != os.getpid():
+    if (loop := get_loop()) is None or loop.is_in_forked_child():
         return
-    wire = cast("_LocalWire", loop.transport)
+    wire = cast(_FlushingWire, loop.transport)
     try:
         loop.close(end_session=False, timeout_ms=timeout_ms)
     finally:
-        if not wire.is_closed and not loop._is_in_io_thread():
+        if not wire.is_closed and not loop.is_in_io_thread():
             wire.log.warning(
                 "the flush is unfinished: an exit loses the groups that are not on SSD"
             )

@@ -31,6 +31,7 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
+from pinfold.client.loop import Loop
 from pinfold.client.options import ClientOptions
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -118,7 +119,9 @@ class LocalCache(Connection):
             return _LocalWire(Peer(identity), loaded, folder, open_disk, slab)
 
         def start() -> None:
-            Connection.__init__(self, loop := start_client_loop(DIRECTORY, make_wire, config))
+            loop = start_client_loop(DIRECTORY, make_wire, config)
+            assert isinstance(loop, Loop)
+            Connection.__init__(self, loop)
             if folder is not None:
                 self._finalizer.detach()
                 flush_at_exit(self, loop, CLOSE_MS)

@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 from attrs import define
 
 from pinfold.client import start_client_loop
+from pinfold.client.loop import Loop
 from pinfold.core.client.calls import Op
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName
@@ -81,6 +82,7 @@ class Caller:
         self._history = history
         self._recorder = Recorder(perf_counter_ns)
         if history:
+            assert isinstance(self._loop, Loop), "a history needs a single cluster"
             self._recorder.start_recording_client(session, self._loop.driver)
 
     def __enter__(self) -> Self:
@@ -106,7 +108,8 @@ class Caller:
 
     def read_counter(self, name: str) -> int:
         """Return a counter of the client state machine, such as `retries` or `stale_routes`."""
-        return self._loop.machine.state.counters.get(name, 0)
+        per_cell = self._loop.collect_from_client_states(lambda state: (state.counters,))
+        return sum(counters.get(name, 0) for counters in per_cell)
 
     def call_concurrently(self, ops: Sequence[Op], timeout_ms: int) -> list[CallResult]:
         """Run `ops` concurrently and return their results in the same order.

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
-from pinfold.client import calls, connect, loop
+from pinfold.client import calls, connect, runner
 from pinfold.client.loop import CallFailed, ConnectionEnded
 from pinfold.core import answers as answers
 from pinfold.core import commands as commands
@@ -203,7 +203,7 @@ def test_call_to_a_silent_cluster_fails_at_its_deadline(harness: ConnectionHarne
 def test_stalled_client_thread_raises_in_the_caller(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loop, "GRACE_MS", 50)
+    monkeypatch.setattr(runner, "GRACE_MS", 50)
     harness.wire.silent = True
     stalled = threading.Event()
     stuck = threading.Event()
@@ -287,8 +287,8 @@ def test_client_thread_death_fails_all_calls_with_the_cause(harness: ConnectionH
 
 PAUSED_CLIENT_SCRIPT = """
 import sys
-from pinfold.client import connect, loop
-loop.GRACE_MS = 1_000
+from pinfold.client import connect, loop, runner
+runner.GRACE_MS = 1_000
 with connect("tcp://127.0.0.1:9", timeout_ms=500) as cache:
     print("asks", flush=True)
     try:
@@ -349,7 +349,7 @@ def test_close_fails_pending_calls_without_hanging() -> None:
     future = harness.cache._loop.submit(Ask(commands.Status(Peer(""), "")), 60_000)
     started = time.monotonic()
     harness.cache.close(timeout_ms=300)
-    assert time.monotonic() - started < loop.GRACE_MS / 1_000
+    assert time.monotonic() - started < runner.GRACE_MS / 1_000
     with pytest.raises(ConnectionEnded):
         future.result(0)
 

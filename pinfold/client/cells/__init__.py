@@ -1,6 +1,6 @@
 """One connection over several independent clusters. See `docs/operations/deployment.md`.
 
-`CellLoop` replaces a connection's `Loop`, and has one ordinary `Loop` per cell. It splits each
+`CellLoop` is such a connection's `CallRunner`, and has one ordinary `Loop` per cell. It splits each
 operation into steps that run in the individual cells (see `plans.py`).
 
 A search waits at most `cell_wait_ms` (250 ms; 2 s on the command line) per 1,024 groups. Later

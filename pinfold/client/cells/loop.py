@@ -21,8 +21,7 @@ from pinfold.client.cells.member import MemberLoop
 from pinfold.client.cells.plans import needs_plan_in_one_cell, plan_op_across_cells
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
-from pinfold.client.loop import Loop
-from pinfold.client.shared_memory import LocalReader
+from pinfold.client.runner import CallRunner
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.evolve import evolve
@@ -41,11 +40,10 @@ T = TypeVar("T")
 MAINTENANCE_MS: Final = 250
 
 
-class CellLoop(Loop):
-    """A loop that forwards each operation to the loops of the cells involved.
+class CellLoop(CallRunner):
+    """Forwards each operation to the loops of the cells involved.
 
-    Each cell's loop has its own transport and client state machine, so the machine inherited from
-    `Loop` is unused.
+    Each cell's loop has its own transport and client state machine.
     """
 
     def __init__(
@@ -55,7 +53,9 @@ class CellLoop(Loop):
         options: ClientSettings,
         make_wire: Callable[[str], LoopWire],
     ) -> None:
-        self._init_state(config)
+        super().__init__(config)
+        self._lock = threading.Lock()  # keeps work out of `_ready` once `_closed` is set
+        self._closed = False
         self.router = Router(options)
         self._make_cell_wire = make_wire
         self._ready = SimpleQueue[CellCall | Callable[[], None] | None]()
@@ -75,6 +75,14 @@ class CellLoop(Loop):
             target=self._run_dispatcher, name="pinfold-cells", daemon=True
         )
         self._thread.start()
+
+    @property
+    def cells(self) -> dict[str, bool]:
+        return {name: not cell.unresponsive for name, cell in self.router.cells.items()}
+
+    def _check_open(self, closing: bool) -> None:
+        if self._closed and not closing:
+            raise ConnectionEnded("the connection is closed")
 
     def set_cells(self, entries: Sequence[str]) -> None:
         with self._cells_lock:
@@ -124,7 +132,7 @@ class CellLoop(Loop):
             config, client=Peer(client), boot=token, directories=directories, near=NodeName(near)
         )
         loop = MemberLoop(config, partial(self._make_cell_wire, client), name)
-        cell = Cell(name, loop, LocalReader(loop))
+        cell = Cell(name, loop, loop.make_local_reader())
         self._probes[cell] = probe_cell(cell, (), self.router.options.cell_wait_ms)
         return cell
 
@@ -221,7 +229,7 @@ class CellLoop(Loop):
             self._file.poll(self._use_cells)
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
-        if os.getpid() != self._process:
+        if self.is_in_forked_child():
             return
         with self._cells_lock, self._lock:
             self._closed = True
@@ -229,8 +237,8 @@ class CellLoop(Loop):
             cells = [*self.router.cells.values(), *self._removed]
         with suppress(ValueError):
             calls.KEY_LISTENERS.remove(self.router.remember_cache_key)
-        if not self._is_in_io_thread():
-            self._thread.join(timeout_ms / 1_000)
+        if not self.is_in_io_thread():
+            self.join_io_thread(timeout_ms / 1_000)
         self._close_cells(cells, end_session, timeout_ms)
 
     def _close_cells(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
@@ -242,9 +250,9 @@ class CellLoop(Loop):
         for cell in cells:
             cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
 
-    def _is_in_io_thread(self) -> bool:
-        return super()._is_in_io_thread() or any(
-            cell.loop._is_in_io_thread() for cell in self.router.cells.values()
+    def is_in_io_thread(self) -> bool:
+        return super().is_in_io_thread() or any(
+            cell.loop.is_in_io_thread() for cell in self.router.cells.values()
         )
 
     def collect_from_client_states(
@@ -256,6 +264,9 @@ class CellLoop(Loop):
             for cell in cells
             for item in cell.loop.labels.apply(cell.loop.collect_from_client_states(read))
         )
+
+    def make_local_reader(self) -> CellLocalReader:
+        return CellLocalReader(self.router)
 
     @property
     def device(self) -> None:
@@ -270,7 +281,7 @@ class CellLoop(Loop):
 
 
 class CellLocalReader:
-    """A `LocalReader` that reads from the cell that a get would try first."""
+    """A `MemoryReader` that reads from the cell that a get would try first."""
 
     def __init__(self, router: Router) -> None:
         self._router = router

@@ -18,11 +18,8 @@ from pinfold.client.cells.routing import Cell, Router
 from pinfold.client.cells.steps import CellOutcome, Plan, Probe, TimedOp
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Done, Op
-from pinfold.loops.client.loop import (
-    CallFailed,
-    CallFuture,
-    make_ops_to_release_result_holds,
-)
+from pinfold.loops.client.loop import CallFailed, CallFuture
+from pinfold.loops.client.submitter import make_ops_to_release_result_holds
 from pinfold.system.clock import monotonic_ms
 
 Listener = Callable[[Any], None]
@@ -80,7 +77,7 @@ class CellCall:
             for result in outcomes.values()
             if not isinstance(result, Done | CallFailed | dict)
         ]
-        if errors or self.answer._cancel_requested:
+        if errors or self.answer.is_cancel_requested:
             self._finish_call(errors[0] if errors else CancelledError())
         elif self.advance_plan(outcomes):
             self._proceed(self)
@@ -154,7 +151,7 @@ def submit_call_steps_by_cell(
             batch, _submit_to_cell(cell, [op for _, op in batch], timeout_ms, closing), strict=True
         ):
             call.sent.append(answer)
-            if call.answer._cancel_requested:
+            if call.answer.is_cancel_requested:
                 answer.cancel()
             answer.add_done_callback(partial(_deliver_outcome, partial(call.on_step_outcome, cell)))
 

@@ -15,8 +15,8 @@ from pinfold.loops.client.loop import (
     ClientLoop,
     ConnectionEnded,
     LoopWire,
-    make_ops_to_release_result_holds,
 )
+from pinfold.loops.client.submitter import make_ops_to_release_result_holds
 
 __all__ = [
     "CLIENT_MESSAGE_TYPES",

@@ -106,6 +106,10 @@ class CallFuture(InterruptibleFuture[Any]):
         self._request_cancel()
         return True
 
+    @property
+    def is_cancel_requested(self) -> bool:
+        return self._cancel_requested
+
     def mark_ended(self) -> bool:
         """Mark the call as ended and no longer cancelable. Return whether its result is wanted."""
         with self._lock:

@@ -19,17 +19,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from pinfold.core.answers import (
-    BatchAnswer,
-    Created,
     DirectoryAnswer,
-    Exists,
-    Pinned,
-    PrefixPinned,
-    Referred,
 )
 from pinfold.core.client import Client
 from pinfold.core.client.calls import (
-    AskNode,
     Call,
     Calls,
     CancelCall,
@@ -38,26 +31,24 @@ from pinfold.core.client.calls import (
     Do,
     Done,
     Failed,
-    GotGroup,
     Op,
-    PutDone,
     SendApart,
 )
-from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.client.state import ClientConfig
-from pinfold.core.commands import Command, Unpin, Unref
+from pinfold.core.commands import Command
 from pinfold.core.driver import Driver
 from pinfold.core.errors import Refusal
 from pinfold.core.events import ClientMessage, PeerReturned, Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, HoldId, Peer
-from pinfold.core.requests import AbortWrite, Blocks, HaveRead, Read, Write
+from pinfold.core.ids import CopyId, Peer
+from pinfold.core.requests import Blocks, HaveRead, Read, Write
 from pinfold.loops.client.future import CallFailed as CallFailed
 from pinfold.loops.client.future import CallFuture as CallFuture
 from pinfold.loops.client.future import ConnectionEnded as ConnectionEnded
 from pinfold.loops.client.future import check_timeout, make_timeout_message_readable
 from pinfold.loops.client.reachability import LinkDetector
+from pinfold.loops.client.submitter import CallSubmitter
 from pinfold.loops.client.windows import BatchWindows, LongBatch, does_batch_exceed_in_flight_limit
 from pinfold.loops.host import POLL_MS_MAX
 from pinfold.loops.leader import LeaderWire
@@ -101,7 +92,7 @@ verify the data that nodes send.
 """
 
 
-class ClientLoop:
+class ClientLoop(CallSubmitter):
     """Runs a client state machine over a transport, and completes its callers' futures.
 
     `submit`, `abandon_call`, `release_holds` and `stop` may be called from any thread. The other
@@ -193,21 +184,6 @@ class ClientLoop:
             use_leader_wire()
         return leader
 
-    def submit(
-        self,
-        op: Op,
-        timeout_ms: int = 0,
-        *,
-        closing: bool = False,
-        finish: Callable[[Done], Any] | None = None,
-    ) -> CallFuture:
-        """Queue a call, and return a future that yields its `Done` or raises `CallFailed`.
-
-        With `closing`, the call is accepted even while the connection closes. Raise ConnectionEnded
-        if the connection no longer accepts calls.
-        """
-        return self.submit_all([(op, finish)], timeout_ms, closing=closing)[0]
-
     def submit_all(
         self,
         ops: Sequence[tuple[Op, Callable[[Done], Any] | None]],
@@ -215,7 +191,6 @@ class ClientLoop:
         *,
         closing: bool = False,
     ) -> list[CallFuture]:
-        """Queue several calls together (see `submit`), so that they can share requests."""
         check_timeout(timeout_ms)
         new_futures = list[CallFuture]()
         batch = None
@@ -271,22 +246,6 @@ class ClientLoop:
         self, request_cancel: Callable[[], None], finish: Callable[[Done], Any] | None
     ) -> CallFuture:
         return CallFuture(request_cancel, finish)
-
-    def abandon_call(self, future: CallFuture) -> None:
-        """Cancel a call whose result is no longer wanted, or release its holds if it has ended."""
-        if not future.cancel():
-            done = future.take_unclaimed_result()
-            if done is not None:
-                self.release_holds(done)
-
-    def release_holds(self, done: Done) -> None:
-        """Release the holds in a call's result, and abort a write that it starts."""
-        ops: list[Op] = [*make_ops_to_release_result_holds(done.value)]
-        if isinstance(done.value, Created):
-            ops.append(AskNode(done.value.address, AbortWrite(Peer(""), "", done.value.copy)))
-        for op in ops:
-            with suppress(ConnectionEnded):
-                self.submit(op, closing=True)
 
     def record_local_read(
         self, node: Peer, copy: CopyId, first_block: int = 0, chunks: int = 1
@@ -679,15 +638,3 @@ class ClientLoop:
                 failed.refusal, detail="; ".join(self._version_mismatches.values()), check="version"
             ),
         )
-
-
-def make_ops_to_release_result_holds(value: Any) -> list[Do]:
-    """Return the operations that release the holds in a call's result."""
-    if isinstance(value, GotGroup | PutDone):
-        return [] if value.hold is None else [Do(Unpin(value.hold))]
-    if isinstance(value, BatchAnswer):
-        return [op for item in value.items for op in make_ops_to_release_result_holds(item)]
-    if isinstance(value, Created | Exists | Pinned | PrefixPinned | Referred):
-        held: list[HoldId] = list_granted_holds(value)
-        return [Do(Unref(hold) if isinstance(value, Referred) else Unpin(hold)) for hold in held]
-    return []
