@@ -20,20 +20,20 @@ from collections.abc import (
     Iterable,
     Sequence,
 )
-from contextlib import asynccontextmanager, suppress
-from contextvars import copy_context
+from contextlib import asynccontextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
 
 from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
+from pinfold.client.awaiting import await_call, await_shielded, run_in_thread
 from pinfold.client.batches import RequestBatch
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.options import ClientOptions
 from pinfold.client.streams import bind_caller_cuda_streams
-from pinfold.client.writer import WRITE_WINDOW, Writer
+from pinfold.client.writer import WRITE_WINDOW, SteppedWriter
 from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.ids import Key, Tier
@@ -74,37 +74,6 @@ class Connecting:
         await self._cache.close()
 
 
-async def _await_shielded(
-    future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None
-) -> T:
-    """Await `future`, and delay the task's cancellation until `future` has finished.
-
-    The delay is needed because the operation behind `future` uses the caller's buffers until it
-    finishes. `on_cancel` is called if the task is canceled.
-    """
-    try:
-        return await asyncio.shield(future)
-    except asyncio.CancelledError:
-        on_cancel()
-        while not future.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait((future,))
-        if not future.cancelled():
-            future.exception()  # asyncio warns about an exception that is never retrieved
-        raise
-
-
-async def _run_in_thread(function: Callable[[], T]) -> T:
-    """Run `function`, which reads or writes the caller's buffers, in a thread of the default
-    executor.
-
-    The context variables are copied to that thread, so that `function` uses the caller's CUDA
-    streams.
-    """
-    function = partial(copy_context().run, function)
-    return await _await_shielded(asyncio.get_running_loop().run_in_executor(None, function))
-
-
 def _make_async(
     method: Callable[Concatenate[Connection, P], T],
 ) -> Callable[Concatenate[AsyncConnection, P], Coroutine[Any, Any, T]]:
@@ -124,9 +93,9 @@ def _make_async(
 class AsyncWriter:
     """The asyncio counterpart of `Writer`: `async with await cache.begin(key, sizes) as writer`."""
 
-    def __init__(self, writer: Writer, cache: AsyncConnection) -> None:
+    def __init__(self, writer: SteppedWriter, cache: AsyncConnection) -> None:
         self._writer = writer
-        self._wait_for_answer = cache._wait_for_answer
+        self._cache = cache  # a connection closes when it is garbage-collected
 
     @property
     def created(self) -> bool:
@@ -136,7 +105,7 @@ class AsyncWriter:
     @bind_caller_cuda_streams
     async def write(self, index: int, block: Any) -> None:
         """Send one block. Do not modify it until `seal` returns."""
-        await _run_in_thread(partial(self._writer._send_block, index, block))
+        await run_in_thread(partial(self._writer.send_block, index, block))
         await self._await_writes_in_flight(WRITE_WINDOW)
 
     async def seal(self) -> PutDone:
@@ -144,19 +113,18 @@ class AsyncWriter:
 
         Raises ValueError if blocks are missing.
         """
-        op = self._writer._make_seal_op()
+        op = self._writer.make_seal_op()
         await self._await_writes_in_flight(0)
-        self._writer._is_finished = True
-        done: PutDone = (await self._wait_for_answer(self._writer._submit(op))).value
+        done: PutDone = (await await_call(self._writer.runner, self._writer.submit_seal(op))).value
         return done
 
     async def abort(self) -> None:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
-        await _run_in_thread(self._writer.abort)
+        await run_in_thread(self._writer.abort)
 
     async def _await_writes_in_flight(self, limit: int) -> None:
-        while len(self._writer._in_flight) > limit:
-            await self._wait_for_answer(self._writer._in_flight.pop(0))
+        for answer in self._writer.take_oldest_writes(limit):
+            await await_call(self._writer.runner, answer)
 
     async def __aenter__(self) -> Self:
         return self
@@ -182,17 +150,12 @@ class AsyncConnection(ConnectionBase):
         await asyncio.to_thread(self._close, timeout_ms)
 
     async def run(self, op: Op, *, timeout_ms: int = 0) -> Done:
-        return await self._wait_for_answer(self._loop.submit(op, timeout_ms))
-
-    async def _wait_for_answer(self, answer: CallFuture) -> Done:
-        return await _await_shielded(
-            asyncio.wrap_future(answer), lambda: self._loop.abandon_call(answer)
-        )
+        return await await_call(self._loop, self._loop.submit(op, timeout_ms))
 
     async def _finish_request(self, request: Request[T], done: Done) -> T:
         try:
             if request.reads_data:
-                return await _run_in_thread(partial(request.finish, done.value))
+                return await run_in_thread(partial(request.finish, done.value))
             return request.finish(done.value)
         except BaseException:
             self._loop.release_holds(done)
@@ -209,7 +172,7 @@ class AsyncConnection(ConnectionBase):
         """Serve read requests from this host's shared memory. The result is None for each miss."""
         if not self._loop.shared_memory or not any(request.reads_data for request in requests):
             return [None] * len(requests)
-        return await _run_in_thread(lambda: self._local_reader.read_many(requests))
+        return await run_in_thread(lambda: self._local_reader.read_many(requests))
 
     async def _run_requests(
         self, requests: Sequence[Request[T]], timeout_ms: int
@@ -224,7 +187,7 @@ class AsyncConnection(ConnectionBase):
     ) -> list[T | CallFailed]:
         async def wait_for_result(request: Request[T], answer: CallFuture) -> T | CallFailed:
             try:
-                return await self._finish_request(request, await self._wait_for_answer(answer))
+                return await self._finish_request(request, await await_call(self._loop, answer))
             except CallFailed as failed:
                 return failed.with_traceback(None)
 
@@ -232,7 +195,7 @@ class AsyncConnection(ConnectionBase):
         # `return_exceptions` makes the gather wait for every request, even after a failure.
         gathered = asyncio.gather(*map(wait_for_result, requests, pending), return_exceptions=True)
         try:
-            results: list[Any] = await _await_shielded(
+            results: list[Any] = await await_shielded(
                 gathered, lambda: [answer.cancel() for answer in pending]
             )
             for each in results:
@@ -264,7 +227,7 @@ class AsyncConnection(ConnectionBase):
         copies: int = 1,
         timeout_ms: int = 0,
     ) -> PutDone:
-        request_ = await _run_in_thread(
+        request_ = await run_in_thread(
             partial(
                 calls.make_put_request,
                 key,
@@ -318,7 +281,7 @@ class AsyncConnection(ConnectionBase):
             run=run,
             device=self._loop.device,
         )
-        return await self._run_requests(await _run_in_thread(prepare), timeout_ms)
+        return await self._run_requests(await run_in_thread(prepare), timeout_ms)
 
     async def find_prefix(
         self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0
@@ -364,7 +327,7 @@ class AsyncConnection(ConnectionBase):
     ) -> AsyncIterator[GotGroup]:
         request = calls.make_get_request(group, near=near)
         local_view = (
-            await _run_in_thread(partial(self._local_reader.view, request.op))
+            await run_in_thread(partial(self._local_reader.view, request.op))
             if isinstance(request.op, GetGroup)
             else None
         )
@@ -384,9 +347,8 @@ class AsyncConnection(ConnectionBase):
         timeout_ms: int = 0,
     ) -> AsyncWriter:
         op = self._make_begin_write_op(key, sizes, node, tier, request, keep_pin)
-        return AsyncWriter(
-            self._make_writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self
-        )
+        begun = await self.run(op, timeout_ms=timeout_ms)
+        return AsyncWriter(SteppedWriter(self._loop, op, begun, timeout_ms), self)
 
     async def advise(
         self,

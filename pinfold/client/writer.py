@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 from pinfold.client import calls
 from pinfold.client.device import LocalDevice, prepare_payload
+from pinfold.client.runner import CallRunner
 from pinfold.core import answers
-from pinfold.core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
+from pinfold.core.client.calls import (
+    AskNode,
+    BeginGroup,
+    Do,
+    Done,
+    Op,
+    PutDone,
+    PutGroup,
+    WriteBlocks,
+)
 from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.commands import Spec, Unpin
 from pinfold.core.requests import AbortWrite
@@ -101,10 +112,6 @@ class Writer:
         result: PutDone = done.value
         return result
 
-    def _adopt_blocks(self, checksums: Sequence[int]) -> None:
-        """Count all blocks as written, because the caller has filled them in the node's memory."""
-        self._checksums = dict(enumerate(checksums))
-
     def _make_seal_op(self) -> PutGroup:
         missing = [index for index in range(len(self.spec.sizes)) if index not in self._checksums]
         if missing:
@@ -143,3 +150,40 @@ class Writer:
 
     def __exit__(self, *_: object) -> None:
         self.abort()
+
+
+class SteppedWriter(Writer):
+    """A writer whose steps an `AsyncWriter` or a reservation takes one by one. Users never get it.
+
+    `begun` is the result of `op`.
+    """
+
+    def __init__(self, runner: CallRunner, op: BeginGroup, begun: Done, timeout_ms: int) -> None:
+        submit = partial(runner.submit, timeout_ms=timeout_ms)
+        wait = partial(runner.wait, timeout_ms=timeout_ms)
+        super().__init__(
+            op.spec, begun.value, submit, wait, keep_pin=op.keep_pin, device=runner.device
+        )
+        self.runner = runner
+
+    def send_block(self, index: int, block: Any) -> None:
+        """Like `write`, but wait for no earlier block."""
+        self._send_block(index, block)
+
+    def take_oldest_writes(self, limit: int) -> Iterator[CallFuture]:
+        """Yield the writes that the caller must wait for, so that `limit` stay in flight."""
+        while len(self._in_flight) > limit:
+            yield self._in_flight.pop(0)
+
+    def adopt_blocks(self, checksums: Sequence[int]) -> None:
+        """Count all blocks as written, because the caller has filled them in the node's memory."""
+        self._checksums = dict(enumerate(checksums))
+
+    def make_seal_op(self) -> PutGroup:
+        """Return the operation for `submit_seal`. Raises ValueError if blocks are missing."""
+        return self._make_seal_op()
+
+    def submit_seal(self, op: PutGroup) -> CallFuture:
+        """Start sealing, after which `abort` does nothing. No write may be in flight."""
+        self._is_finished = True
+        return self._submit(op)

@@ -12,19 +12,21 @@ from contextlib import suppress
 from math import prod
 from typing import Any, Unpack
 
-from pinfold.client.aio import AsyncConnection, _run_in_thread
+from pinfold.client.aio import AsyncConnection
+from pinfold.client.awaiting import run_in_thread
 from pinfold.client.calls import Group, to_group_id, verify_checksums
 from pinfold.client.connection import Connection, ConnectionBase, build_client_config
 from pinfold.client.loop import LoopRunner
 from pinfold.client.options import ClientOptions
 from pinfold.client.runner import GRACE_MS
+from pinfold.client.writer import SteppedWriter
 from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Tier
-from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped
+from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped, check_running
 from pinfold.embed.reservations import AsyncReservation, Reservation
-from pinfold.embed.servers import NodeEndpoint
+from pinfold.embed.servers import NodeEndpoint, get_pool_guards
 from pinfold.embed.views import make_failure
 from pinfold.loops.client.future import CallFailed, CallFuture
 from pinfold.system.clock import monotonic, monotonic_ms
@@ -115,9 +117,9 @@ class _ClientBase(Endpoint, ConnectionBase):
                 raise ValueError(
                     f"a block in the key's layout has {expected} bytes, not {min(wrong)}"
                 )
-        if op.spec.slots > node._loop.machine.config.group_slots:
+        if op.spec.slots > get_pool_guards(node).group_slots:
             raise make_failure("TooLarge", f"{op.spec.size_bytes} bytes do not fit on {op.node}")
-        node._check_running()
+        check_running(node)
         spec = evolve(op.spec, parent=None if parent is None else to_group_id(parent))
         return ReserveGroup(spec, op.node, op.tier, request, keep_pin)
 
@@ -185,18 +187,19 @@ class ClientEndpoint(_ClientBase, AsyncConnection):
         """As `BlockingClientEndpoint.reserve`. A cancellation aborts the reservation."""
         op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
         op.wait = wait
+        guards = get_pool_guards(node)
         deadline_s = self._find_deadline_s(timeout_ms)
         done = await self.run(op, timeout_ms=timeout_ms)
-        writer = self._make_writer(op, done, timeout_ms)
+        writer = SteppedWriter(self._loop, op, done, timeout_ms)
         try:
-            reserved = node._guards.when_reserved(done.value.copy, self.config.client)
+            reserved = guards.when_reserved(done.value.copy, self.config.client)
             waiting = [asyncio.wrap_future(reserved)]
             await asyncio.wait(waiting, timeout=deadline_s - monotonic())
-            node._check_running()
-            view = node._guards.open_for_writing(done.value.copy, self.config.client)
+            check_running(node)
+            view = guards.open_for_writing(done.value.copy, self.config.client)
             return AsyncReservation(view, writer, done.value)
         except (Exception, asyncio.CancelledError):
-            await _run_in_thread(writer.abort)
+            await run_in_thread(writer.abort)
             raise
 
 
@@ -242,14 +245,15 @@ class BlockingClientEndpoint(_ClientBase, Connection):
         """
         op = self._make_reserve_op(node, key, sizes, parent, request, keep_pin)
         op.wait = wait
+        guards = get_pool_guards(node)
         deadline_s = self._find_deadline_s(timeout_ms)
         done = self.run(op, timeout_ms=timeout_ms)
-        writer = self._make_writer(op, done, timeout_ms)
+        writer = SteppedWriter(self._loop, op, done, timeout_ms)
         try:
-            reserved = node._guards.when_reserved(done.value.copy, self.config.client)
+            reserved = guards.when_reserved(done.value.copy, self.config.client)
             reserved.wait(deadline_s - monotonic())
-            node._check_running()
-            view = node._guards.open_for_writing(done.value.copy, self.config.client)
+            check_running(node)
+            view = guards.open_for_writing(done.value.copy, self.config.client)
             return Reservation(view, writer, done.value)
         except BaseException:
             writer.abort()

@@ -7,13 +7,15 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from inspect import isawaitable, iscoroutinefunction
 from queue import Empty, SimpleQueue
 from threading import Thread, current_thread
 from typing import Any, Final, Self
 
-from pinfold.client.aio import _await_shielded
+from attrs import frozen
+
+from pinfold.client.awaiting import await_shielded
 from pinfold.core.driver import Driver
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.loops import POLL_MS_MAX
@@ -90,6 +92,17 @@ class _Mailbox:
     unreachable = take_problems = on_readable = wake = flush = close = _do_nothing
 
 
+@frozen
+class _Controls:
+    """What `serve` and `ServingThread` need of an endpoint beyond its public members."""
+
+    mailbox: Any
+    may_block: bool
+    tolerate_loss: Callable[[str], AbstractContextManager[None]]
+    fail: Callable[[BaseException], None]
+    stop: Callable[[], None]
+
+
 class Endpoint:
     """A state machine that takes bytes and returns bytes. `address` is its name in messages."""
 
@@ -131,7 +144,7 @@ class Endpoint:
 
     def step(self) -> list[tuple[str, bytes]]:
         """Process the input and timers, commit, and return the `(address, data)` pairs to send."""
-        self._check_running()
+        check_running(self)
         try:
             self._run_once()
         except BaseException as error:
@@ -143,10 +156,6 @@ class Endpoint:
         messages: list[tuple[str, bytes]] = self._mailbox.outbox
         self._mailbox.outbox = []
         return messages
-
-    def _check_running(self) -> None:
-        if self.stopped:
-            raise EndpointStopped(self.stopped)
 
     @contextmanager
     def _tolerate_loss(self, address: str) -> Iterator[None]:
@@ -170,6 +179,20 @@ class Endpoint:
         self.stopped = self.stopped or reason or f"{self.address} is closed: create a new endpoint"
         self._mailbox.wake = self._mailbox.close
 
+    def _make_controls(self) -> _Controls:
+        return _Controls(
+            self._mailbox, self._may_block, self._tolerate_loss, self._fail, self._stop
+        )
+
+
+def _take_controls(endpoint: Endpoint) -> _Controls:
+    return endpoint._make_controls()  # noqa: SLF001  # as a member, it would be public API
+
+
+def check_running(endpoint: Endpoint) -> None:
+    if endpoint.stopped:
+        raise EndpointStopped(endpoint.stopped)
+
 
 async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
     """Run `endpoint` until it is closed or this task is cancelled. Raises `EndpointStopped`.
@@ -180,16 +203,17 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
     loop = asyncio.get_running_loop()
     woken = asyncio.Event()
     thread = ThreadPoolExecutor(1)
-    endpoint._mailbox.wake = lambda: loop.call_soon_threadsafe(woken.set)
+    controls = _take_controls(endpoint)
+    controls.mailbox.wake = lambda: loop.call_soon_threadsafe(woken.set)
     try:
         while True:
             woken.clear()
-            if endpoint._may_block:
-                messages = await _await_shielded(loop.run_in_executor(thread, endpoint.step))
+            if controls.may_block:
+                messages = await await_shielded(loop.run_in_executor(thread, endpoint.step))
             else:
                 messages = endpoint.step()
             for address, data in messages:
-                with endpoint._tolerate_loss(address):
+                with controls.tolerate_loss(address):
                     if isawaitable(sent := send(address, data)):
                         await sent
             if endpoint.stopped:
@@ -198,10 +222,10 @@ async def serve(endpoint: Endpoint, send: Callable[[str, bytes], object]) -> Non
             await woken.wait()
             timer.cancel()
     except Exception as error:
-        endpoint._fail(error)
+        controls.fail(error)
         raise
     finally:
-        endpoint._stop()
+        controls.stop()
         thread.shutdown(wait=False)
 
 
@@ -214,21 +238,23 @@ class ServingThread:
     def __init__(self, endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
         if iscoroutinefunction(send):
             raise TypeError("a thread cannot await `send`: use `serve`")
-        endpoint._check_running()
-        if endpoint._mailbox.wake != endpoint._mailbox.close:
+        check_running(endpoint)
+        controls = _take_controls(endpoint)
+        if controls.mailbox.wake != controls.mailbox.close:
             raise MisuseError(f"{endpoint.address} is already being served")
         self._wakeups = SimpleQueue[None]()
         self._is_stopping = False
-        endpoint._mailbox.wake = lambda: self._wakeups.put(None)
+        controls.mailbox.wake = lambda: self._wakeups.put(None)
         name = f"pinfold-{endpoint.address}"
         self._thread = Thread(None, self._run, name, (endpoint, send), daemon=True)
         self._thread.start()
 
     def _run(self, endpoint: Endpoint, send: Callable[[str, bytes], object]) -> None:
+        controls = _take_controls(endpoint)
         try:
             while not self._is_stopping:
                 for address, data in endpoint.step():
-                    with endpoint._tolerate_loss(address):
+                    with controls.tolerate_loss(address):
                         send(address, data)
                 if endpoint.stopped:
                     return
@@ -236,9 +262,9 @@ class ServingThread:
                     for _ in range(max(1, self._wakeups.qsize())):
                         self._wakeups.get(timeout=endpoint.wait_ms / 1_000)
         except Exception as error:  # noqa: BLE001  # reported in `endpoint.stopped`
-            endpoint._fail(error)
+            controls.fail(error)
         finally:
-            endpoint._stop()
+            controls.stop()
 
     def stop(self) -> None:
         """Stop the endpoint for good, and wait for its thread. So does leaving a `with` block."""

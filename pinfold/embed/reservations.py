@@ -7,16 +7,16 @@ from functools import partial
 from typing import Any, Self
 
 from pinfold.backends.tiers.slab import Pieces
-from pinfold.client.aio import _run_in_thread
-from pinfold.client.writer import Writer
+from pinfold.client.awaiting import run_in_thread
+from pinfold.client.writer import SteppedWriter
 from pinfold.core.answers import Created
 from pinfold.core.client.calls import PutDone
-from pinfold.embed.views import PoolView
+from pinfold.embed.views import WritableView
 from pinfold.loops.interrupts import run_to_completion
 
 
 class _ReservedBlocks:
-    def __init__(self, view: PoolView, writer: Writer, created: Created) -> None:
+    def __init__(self, view: WritableView, writer: SteppedWriter, created: Created) -> None:
         self._view = view
         self._writer = writer
         self._copy = created.copy
@@ -37,8 +37,8 @@ class _ReservedBlocks:
         return self._view.pages
 
     def _seal(self) -> PutDone:
-        finish = partial(self._view._guards.finish_writing, self._view, self._copy)
-        self._writer._adopt_blocks(run_to_completion(finish))
+        finish = partial(self._view.finish_writing, self._copy)
+        self._writer.adopt_blocks(run_to_completion(finish))
         return self._writer.seal()
 
     def _abort(self) -> None:
@@ -69,11 +69,11 @@ class AsyncReservation(_ReservedBlocks):
 
     async def seal(self) -> PutDone:
         """End the access to the blocks, and wait until the group is readable."""
-        return await _run_in_thread(self._seal)
+        return await run_in_thread(self._seal)
 
     async def abort(self) -> None:
         """End the access to the blocks, and free them. Does nothing after `seal`."""
-        await _run_in_thread(self._abort)
+        await run_in_thread(self._abort)
 
     async def __aenter__(self) -> Self:
         return self

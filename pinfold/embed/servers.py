@@ -24,7 +24,7 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
-from pinfold.embed.endpoint import DIRECTORY, Endpoint
+from pinfold.embed.endpoint import DIRECTORY, Endpoint, check_running
 from pinfold.embed.views import VIEW_OWNER, PoolGuards, PoolView
 from pinfold.loops.directory.loop import DirectoryLoop, Limits, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
@@ -169,7 +169,7 @@ class NodeEndpoint(Endpoint):
         for route in routes:
             if not isinstance(route, Route):
                 raise TypeError(f"expected a result of `pin_cache` or `pin_prefix`, got {route!r}")
-        self._check_running()
+        check_running(self)
         return run_to_completion(lambda: self._guards.open_for_reading(routes), PoolView.release)
 
     def step(self) -> list[tuple[str, bytes]]:
@@ -188,3 +188,8 @@ class NodeEndpoint(Endpoint):
     def _stop(self, reason: str = "") -> None:
         super()._stop(reason)
         self._guards.wake_writers(is_stopping=True)
+
+
+def get_pool_guards(node: NodeEndpoint) -> PoolGuards:
+    """Return the guards through which a client of this process writes to the pool of `node`."""
+    return node._guards  # noqa: SLF001  # as a member, it would be public API

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from pinfold.backends.tiers.pool import PoolTier
@@ -30,6 +30,7 @@ VIEW_OWNER: Final = "view:"
 RESERVATION_PENDING: Final = ("copy_known", "has_space")
 """The checks that refuse a writer until the node has the directory's order, and the slots."""
 Block = tuple[Pieces, Layout]
+View = TypeVar("View", bound="PoolView")
 
 
 def make_failure(reason: RefusalReason, detail: str) -> CallFailed:
@@ -54,7 +55,7 @@ class PoolView:
     @property
     def extents(self) -> list[Pieces]:
         """For each block, its `(start, end)` byte ranges in the pool."""
-        self._check_open()
+        self._guards.check_open(self._owner)
         return [pieces for pieces, _ in self._located]
 
     @property
@@ -63,7 +64,7 @@ class PoolView:
 
         Raises ValueError if a block has several extents.
         """
-        self._check_open()
+        self._guards.check_open(self._owner)
         return self._blocks
 
     @cached_property
@@ -96,15 +97,19 @@ class PoolView:
         """Wait for the pool's CUDA device, and end the guards. Idempotent, from any thread."""
         run_to_completion(partial(self._guards.release, self._owner))
 
-    def _check_open(self) -> None:
-        if self._owner not in self._guards.owners:
-            raise MisuseError("the blocks were released: pin the group and take a new view")
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.release()
+
+
+class WritableView(PoolView):
+    """The view behind a reservation. Users never get it."""
+
+    def finish_writing(self, copy_id: CopyId) -> Sequence[int]:
+        """Release the view, and return the checksums of what the host has written."""
+        return self._guards.finish_writing(self._owner, copy_id)
 
 
 class PoolGuards:
@@ -122,6 +127,11 @@ class PoolGuards:
             if any(old.owners and old.tier.pool.buffer is tier.pool.buffer for old in _ALL_GUARDS):
                 raise MisuseError("an earlier node has open views of this pool: release them first")
             _ALL_GUARDS.add(self)
+
+    @property
+    def group_slots(self) -> int:
+        """The most slots that one group can have on the node."""
+        return self._loop.machine.config.group_slots
 
     def open_for_reading(self, routes: Sequence[Route]) -> PoolView:
         """Guard all routes or none. Raises `CallFailed`."""
@@ -144,7 +154,7 @@ class PoolGuards:
                 viewed += [(pieces, copy.spec.key.layout) for pieces in blocks]
             return viewed
 
-        return self._open(locate, is_writable=False)
+        return self._open(PoolView, locate, is_writable=False)
 
     def when_reserved(self, copy_id: CopyId, writer: Peer) -> InterruptibleFuture[None]:
         """Return a future that is done once `open_for_writing` has nothing more to wait for.
@@ -171,7 +181,7 @@ class PoolGuards:
         _, check = find_write_refusal(self._loop.machine.state.copies.get(copy_id), writer)
         return check in RESERVATION_PENDING
 
-    def open_for_writing(self, copy_id: CopyId, writer: Peer) -> PoolView:
+    def open_for_writing(self, copy_id: CopyId, writer: Peer) -> WritableView:
         """Guard a copy that is reserved for `writer`. Raises `CallFailed`."""
 
         def locate(owner: str) -> list[Block]:
@@ -179,22 +189,28 @@ class PoolGuards:
             blocks = locate_blocks(copy.places[0].instance, copy.spec)
             return [(pieces, copy.spec.key.layout) for pieces in blocks]
 
-        return run_to_completion(partial(self._open, locate, is_writable=True), PoolView.release)
+        return run_to_completion(
+            lambda: self._open(WritableView, locate, is_writable=True), PoolView.release
+        )
 
-    def finish_writing(self, view: PoolView, copy_id: CopyId) -> Sequence[int]:
-        """Release a writable view, and return the checksums of what the host has written."""
+    def finish_writing(self, owner: str, copy_id: CopyId) -> Sequence[int]:
+        """End the guard of a writable view, and return the checksums of its blocks."""
         self.tier.pool.synchronize()
         with self.lock:
-            view._check_open()
+            self.check_open(owner)
             copy = self._loop.machine.state.copies[copy_id]
             if copy.failed or copy.condition is Condition.FREEING:
-                self._end_guards(view._owner)
+                self._end_guards(owner)
                 raise make_failure(
                     "Freeing", "the reservation has expired or was purged: seal within `timeout_ms`"
                 )
             checksums = self.tier.adopt_blocks(copy.places[0].instance, copy.spec)
-            self._end_guards(view._owner)
+            self._end_guards(owner)
         return checksums
+
+    def check_open(self, owner: str) -> None:
+        if owner not in self.owners:
+            raise MisuseError("the blocks were released: pin the group and take a new view")
 
     def release(self, owner: str) -> None:
         if owner in self.owners:
@@ -202,7 +218,9 @@ class PoolGuards:
             with self.lock:
                 self._end_guards(owner)
 
-    def _open(self, locate: Callable[[str], list[Block]], *, is_writable: bool) -> PoolView:
+    def _open(
+        self, kind: type[View], locate: Callable[[str], list[Block]], *, is_writable: bool
+    ) -> View:
         with self.lock:
             self._views += 1
             owner = f"{VIEW_OWNER}{self._views}"
@@ -213,7 +231,7 @@ class PoolGuards:
                 raise
             self.owners.add(owner)
         self._wake()  # the node reports its views to the directory
-        return PoolView(self, owner, is_writable=is_writable, located=located)
+        return kind(self, owner, is_writable=is_writable, located=located)
 
     def _acquire(self, owner: str, copy: CopyId, client: Peer, *, write: bool) -> Copy:
         loop = self._loop
