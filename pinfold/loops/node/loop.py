@@ -37,8 +37,8 @@ from pinfold.loops.leader import LeaderWire
 from pinfold.loops.logs import Log
 from pinfold.loops.node.health import FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
+from pinfold.loops.node.sender import ReportBatcher, StreamRouter
 from pinfold.loops.roles import Roles
-from pinfold.loops.sender import ReportBatcher, StreamRouter
 from pinfold.loops.stats import (
     SSD_FILE_SLOTS,
     NodeStats,

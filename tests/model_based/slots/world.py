@@ -26,7 +26,7 @@ from pinfold.core.node.state import TierRoom
 from pinfold.core.requests import STREAM_OWNER, Read, Write, WriteEnded
 from pinfold.loops.node import flow_control, stream_slots, stream_threads
 from pinfold.loops.node import streams as node_streams
-from pinfold.loops.sender import StreamRouter
+from pinfold.loops.node.sender import StreamRouter
 from pinfold.loops.streams import jobs
 from pinfold.system import loans
 from pinfold.transport import channel, slab_writes, streams
