@@ -130,9 +130,12 @@ class ClientStreams:
             self._stop_unwanted_jobs()
             events += self._report_progress()
         for job in list(self.pool.jobs):
-            outcome = self.pool.try_finish(job)  # first, or a last answer could be missed
+            # Take the outcome before the answers. Otherwise the job could add an answer and finish
+            # in between, and that answer would be lost.
+            outcome = self.pool.try_finish(job)
             while job.answered:
                 transfer = job.answered.popleft()
+                # The loop may have stopped the transfer while its answer was in the queue.
                 if self._transfers.get(transfer.token) is transfer:
                     del self._transfers[transfer.token]
                     if transfer.answer is not None:
@@ -145,6 +148,8 @@ class ClientStreams:
         transfers = map(self._transfers.get, job.tokens)
         unanswered = [each for each in transfers if each and each.job is job]
         is_usable = self.pool.is_usable(job.node)
+        # Test this before any resend: a signal handler has suspended the job's thread, which may
+        # access the buffers again while a second attempt uses them.
         if job.holds_buffers:
             self._fail_transfers(unanswered, Refusal("Cancelled", "the connection is closing"))
         elif outcome.ending is Ending.TAMPERED:
@@ -224,6 +229,8 @@ class ClientStreams:
         exchange = self._machine.state.exchanges.get(response.token)
         record = self._machine.state.calls.get(exchange.owner) if exchange else None
         attempt = record and self._attempts.find(record)
+        # If a transfer has the token, this message answers an earlier attempt. It must stay out of
+        # the buffers, to which the transfer's job may be writing.
         if not (exchange and attempt and response.data) or response.token in self._transfers:
             return True
         requested = exchange.target, attempt.copy, getattr(exchange.message, "blocks", None)
@@ -249,6 +256,8 @@ class ClientStreams:
     def _stop_transfers(self, tokens: Iterable[str]) -> None:
         for token in tokens:
             if job := self._transfers.pop(token).job:
+                # This waits for the job's thread. The loop completes the call's future only
+                # afterwards, because the caller may then reuse the buffers (LENT-1).
                 job.cancel()
         self._queued = [each for each in self._queued if each.token in self._transfers]
 

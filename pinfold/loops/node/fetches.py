@@ -85,6 +85,7 @@ class StreamFetches:
             is_unwanted = tokens and self._machine.state.fetch_tokens.keys().isdisjoint(tokens)
             has_failed = self._slots and self._slots.has_failed(running.round)
             if is_unwanted or has_failed or not self._pool.is_usable(node):
+                # The worker may still be writing, so the guards stay until it has finished.
                 running.job.abort(Ending.CANCELLED)
         for node in list(self._queued):
             if node in self._running:
@@ -135,6 +136,7 @@ class StreamFetches:
             return
         current = Round()
         requests = {}
+        # Guard the slots before the job starts, or they could be freed under its worker (USE-1).
         for transfer in transfers:
             request = requests[transfer.token] = _Request(reads[transfer.token])
             transfer.attempt = self._choose_memory(current, request)
@@ -155,6 +157,8 @@ class StreamFetches:
     def take_responses(self) -> list[tuple[Peer, Blocks | NodeRefused]]:
         responses = []
         for node, running in list(self._running.items()):
+            # Take the outcome before the answers. Otherwise the job could add an answer and finish
+            # in between, and that answer would be lost.
             outcome = self._pool.try_finish(running.job)
             while running.job.answered:
                 transfer = running.job.answered.popleft()
@@ -167,6 +171,8 @@ class StreamFetches:
             if outcome is None:
                 continue
             del self._running[node]
+            # Only now has the worker stopped writing, so that the slots may get another owner, and
+            # the remaining reads may be repeated.
             if self._slots:
                 self._slots.release(running.round)
             for request in running.unanswered.values():

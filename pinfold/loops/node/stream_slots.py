@@ -62,6 +62,7 @@ class GuardedSlots:
         sizes = current.guarded.values()
         if len(sizes) >= ROUND_COPIES_MAX or sum(sizes) >= ROUND_BYTES:
             return False
+        # Two rounds of one copy could write to the same slots at once.
         if any(copy.id in other.guarded for other in self._owners):
             return False
         self._rounds += current not in self._owners
@@ -104,6 +105,7 @@ class GuardedSlots:
         """End a round, whose writer can no longer access the slots."""
         self._failed.pop(current, None)
         if owner := self._owners.pop(current, ""):
+            # End the exposure before the guards, whose end may free the copies and their slots.
             for copy in current.guarded:
                 self._dram.end_exposure(self._find_instance(copy))
             self._step(ProcessExited(owner))

@@ -140,6 +140,7 @@ class ServedStream:
         except Exception as caught:  # noqa: BLE001  # the loop logs a peer's error and raises a bug
             error = caught.with_traceback(None) if isinstance(caught, PeerError) else caught
         finally:
+            # This comes last, because the loop then ends the round's guards and closes the socket.
             self._report(self, Ended(error))
 
     def _on_stall(self) -> None:
@@ -172,6 +173,7 @@ class ServedStream:
         return batch
 
     def _serve_batch(self, batch: Batch) -> None:
+        # Count before reporting, because the loop empties `batch.writes`.
         left = len(batch.reads or batch.writes)
         self._report(self, batch)
         while left:
@@ -206,6 +208,8 @@ class ServedStream:
         self.stream.send_message(Response(outgoing.first, outgoing.count, answer))
         for piece in self._pacer.pace(views, outgoing.rank):
             self.stream.send(piece, loan, frame_bytes)
+        # Report after sending, because the loop then counts the buffers as free and starts more
+        # reads.
         self._report(self, outgoing)
         return outgoing.count
 
@@ -217,6 +221,8 @@ class ServedStream:
             self._await_direct_writer()
         else:
             self._receive_blocks(current)
+        # Report only once the writer is done, because the loop then ends the guards and may seal
+        # the copies.
         self._report(self, current)
         return len(current.writes)
 
@@ -237,4 +243,5 @@ class ServedStream:
         try:
             self.stream.receive_message(Done)
         except PeerError:
+            # Raising now would end the guards while the client may still write to the slots.
             self.stream.discard_until_closed()

@@ -150,8 +150,10 @@ class NodeStreams:
 
     def _close_stream(self, served: ServedStream) -> None:
         """Start closing a stream. That of a direct writer stays open until the writer is done."""
+        # Set the flag before waking the thread, which would otherwise wait for another order.
         served.is_closing = True
         served.orders.put(None)
+        # An abort ends the thread and so the guards, but cannot stop a direct writer (USE-1).
         if not served.is_direct_writer:
             served.stream.abort()
 
@@ -161,12 +163,15 @@ class NodeStreams:
         for served, thread in self._threads.items():
             self._close_stream(served)
             served.stream.abort()
+            # Join before closing the socket and the slab. The thread uses their descriptors, which
+            # other files could get once they are closed.
             thread.join()
             served.stream.close()
         if self._slab >= 0:
             os.close(self._slab)
 
     def _report(self, served: ServedStream, event: Report) -> None:
+        # Append before waking, or the loop could find no report and sleep again.
         self._reports.append((served, event))
         if type(event) is not Outgoing or served.reads or event.buffered_bytes:
             self._wire.wake()
@@ -192,6 +197,8 @@ class NodeStreams:
         if monotonic_ms() >= self._pool.next_check_ms:
             self._pool.check()
         fetched = self._fetches.take_responses()
+        # Start new rounds before filtering the messages. Otherwise one could pass the filter,
+        # and then be refused because of a guard that was taken after it.
         self._advance_writers()
         messages = []
         for source, message in received:
@@ -254,6 +261,8 @@ class NodeStreams:
         elif target is None:
             return False
         del self._reply_targets[client, answer.token]
+        # Give the order last: the thread may take it at once, and reads the answer and
+        # `buffered_bytes`.
         target.outgoing.answer = answer
         target.served.orders.put(target.outgoing)
         return True
@@ -310,6 +319,7 @@ class NodeStreams:
             self._wire.report_problem(served.client, error)
         elif error is not None:
             raise error
+        # The guards end here and not in `_close_stream`, when the thread could still be writing.
         self._end_round(served)
         served.is_closing = True
         served.stream.close()
@@ -360,6 +370,7 @@ class NodeStreams:
         for served in list(self._writers):
             if served.round is not None:
                 if self._slots and self._slots.has_failed(served.round):
+                    # Keep the guards of a failed write until its writer has stopped (USE-1).
                     if not (served.round.ranges or served.is_closing):
                         self._close_stream(served)
             elif served.is_closing or not served.writes:
@@ -390,6 +401,7 @@ class NodeStreams:
                 break
             current.writes.append(served.writes.popleft().write)
         if slots and current.guarded:
+            # Expose the slots only under their guards, or they could be freed during the write.
             slots.expose(current, has_slab=served.has_slab)
         return current
 
@@ -409,6 +421,7 @@ class NodeStreams:
         served.round = None
 
     def _on_round_received(self, served: ServedStream, current: Round) -> None:
+        # Mark the blocks before the round ends, which may free a copy that has failed meanwhile.
         if self._slots and current.guarded:
             for write in current.writes:
                 self._slots.mark_written(write.copy, write.blocks)
@@ -418,7 +431,9 @@ class NodeStreams:
         join = self._join_writes if current.guarded else list
         for _, writes in groupby(current.writes, attrgetter("copy")):
             self._inbox += [(served.client, write) for write in join(list(writes))]
+        # End the round after queuing its writes, or a held `EndWrite` would overtake them.
         self._end_round(served)
+        # `_close_stream` has left a direct writer's stream open until now.
         if served.is_closing:
             served.stream.abort()
 

@@ -28,6 +28,7 @@ class Caller:
         jobs = self.jobs
         with suppress(Empty):
             for call in reversed(calls):  # calls tend to end in order, so this waits once
+                # Register before waiting: a call that ends in between leaves None in the queue.
                 if call.notify_when_done(jobs):
                     for job in iter(lambda: jobs.get(timeout=timeout_s), None):
                         job.run()

@@ -91,8 +91,11 @@ class StreamJob(Job):
         return self._buffers_in_use.locked()
 
     def cancel(self) -> None:
-        self.transfers = []  # for a thread that has yet to take the lock
+        # Clear the list before testing the lock. The job's thread reads it only under the lock, so
+        # either that thread finds no transfers, or this one finds the lock held and waits.
+        self.transfers = []
         while self.holds_buffers:
+            # Abort before waiting, or the thread could stay blocked on a silent node.
             self.abort(Ending.CANCELLED)
             if self.is_deserted:
                 return  # its call cannot return while the handler runs, which may wait for us
@@ -100,6 +103,8 @@ class StreamJob(Job):
                 self._buffers_in_use.release()
 
     def abort(self, ending: Ending, error: Exception | None = None) -> None:
+        # Set the outcome first. Otherwise the socket error that the abort causes could end the job
+        # as broken, or the abort could hit the stream of a job that has just completed.
         if self.try_end(ending, error) and self._stream is not None:
             self._stream.abort()
 
@@ -116,12 +121,15 @@ class StreamJob(Job):
     def take_stream(self) -> Stream | None:
         if self.outcome and self.outcome.ending is Ending.COMPLETED:
             return self._stream
+        # A suspended thread still uses the descriptor, which a new socket could get once it is
+        # closed. That thread closes the stream when it resumes.
         if self._stream is not None and not self.holds_buffers:
             self._stream.close()
         return None
 
     def run(self) -> None:
         try:
+            # Connect before taking the lock, so that `cancel` never waits for a handshake.
             if self.state is JobState.OPENING:
                 self._attempt(self._open)
             with self._buffers_in_use:
@@ -129,6 +137,8 @@ class StreamJob(Job):
         finally:
             self.try_end(Ending.CANCELLED)  # by an interrupt
             self.take_stream()
+            # The loop takes the outcome and the stream as soon as it sees this state, so both must
+            # be final. Wake it afterwards, or it could find the job running and sleep again.
             self.state = JobState.FINISHED
             self._wake()
 
@@ -196,7 +206,8 @@ class StreamJob(Job):
             granted = slice(done, done + grant.count)
             done += grant.count
             _write_blocks(stream, [write.data for write in writes[granted]], grant.ranges)
-            # The response can overtake this thread, and must not find the writes under way.
+            # Hand the writes back before `Done`, which lets the node respond. The response can
+            # overtake this thread, and the loop would cancel a job whose writes seem under way.
             for write in writes[granted]:
                 write.data = ()
             self.answered += transfers[granted]
@@ -239,6 +250,8 @@ class StreamJob(Job):
         return mismatched
 
     def _answer(self, transfer: Transfer, answer: Blocks | NodeRefused) -> None:
+        # Set the answer first: the loop may take the transfer at once, and treats one without an
+        # answer as a write that was sent.
         transfer.answer = answer
         self.answered.append(transfer)
 

@@ -106,6 +106,8 @@ class StreamPool:
         is_free = caller and caller.is_waiting and all(j.host is not caller for j in self.jobs)
         # A caller does not connect, because that cannot be interrupted at its deadline.
         if caller and is_free and job.is_reusing:
+            # Set the host first: the job may start at once, and without a host it would take a
+            # signal handler's exception for its own failure.
             job.host = caller
             caller.jobs.put(job)
         else:
@@ -117,6 +119,8 @@ class StreamPool:
         if job.state is not JobState.FINISHED:
             if not job.is_deserted:
                 return None
+            # Its thread may resume later. End the job before forgetting it, so that the thread
+            # cannot go on with requests that the loop has failed or sent again.
             job.abort(Ending.CANCELLED)
         job.transfers = []
         self.jobs.remove(job)
@@ -130,6 +134,8 @@ class StreamPool:
         if outcome.ending is Ending.CRASHED and outcome.error:
             raise outcome.error
         node = self._find_node(job.node)
+        # If the node was lost or has reconnected while the job ran, neither the job's stream nor
+        # its failure belongs to the node's current address.
         if node is None or node.address is not job.address:
             if stream is not None:
                 stream.close()
@@ -199,6 +205,8 @@ class StreamPool:
         for job in self.jobs:
             job.abort(Ending.CANCELLED)
             job.cancel()
+        # Wait for the workers after ending their jobs, which could block on a silent node, and
+        # before closing the streams, whose descriptors they use.
         self._workers.close()
         while self.jobs:
             if stream := self.jobs.pop().take_stream():

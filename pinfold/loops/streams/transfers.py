@@ -93,6 +93,8 @@ class Job(ABC):
     def try_end(self, ending: Ending, error: Exception | None = None) -> bool:
         """Set the outcome unless there is one. It takes no lock, which an interrupt could leak."""
         outcome = Outcome(ending, error)
+        # Append first, and then see which outcome is first. With a test before the append, the loop
+        # and the job's thread could both believe that they have ended the job.
         self._outcomes.append(outcome)
         return self.outcome is outcome
 
