@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from pinfold.client.calls import Request
 from pinfold.client.device import LocalDevice
@@ -146,7 +146,7 @@ class CallRunner(CallSubmitter):
                     results.append(failed.with_traceback(None))
         except BaseException:
             caller.is_waiting = False
-            for answer in caller.calls:
+            for answer in cast("Sequence[CallFuture]", caller.calls):
                 self.abandon_call(answer)
             wait_for_all(caller.calls, may_block * GRACE_MS / 1000)  # they use the caller's buffers
             raise

@@ -20,30 +20,34 @@ wall_time_ns: Final = time.time_ns
 
 
 class _Monotonic:
-    read_ns: Callable[[], int] = time.monotonic_ns
+    def __init__(self) -> None:
+        self.read_ns: Callable[[], int] = time.monotonic_ns
+
+
+_SOURCE: Final = _Monotonic()
 
 
 def set_monotonic_source(read_ns: Callable[[], int]) -> None:
     """Replace this process's monotonic clock. The new one must not be behind the old one."""
-    _Monotonic.read_ns = read_ns
+    _SOURCE.read_ns = read_ns
 
 
 def monotonic() -> float:
     """Return the monotonic time in seconds."""
-    return _Monotonic.read_ns() / 1e9
+    return _SOURCE.read_ns() / 1e9
 
 
 def monotonic_ms() -> int:
     """Return the monotonic time in milliseconds, which is the clock of the state machines."""
-    return _Monotonic.read_ns() // 1_000_000
+    return _SOURCE.read_ns() // 1_000_000
 
 
 def monotonic_us() -> int:
-    return _Monotonic.read_ns() // 1_000
+    return _SOURCE.read_ns() // 1_000
 
 
 def monotonic_ns() -> int:
-    return _Monotonic.read_ns()
+    return _SOURCE.read_ns()
 
 
 def seconds_since_host_boot() -> float:
