@@ -163,8 +163,8 @@ class Limits:
     per-message overhead.
     """
     parcel_bytes: int = 64 * KIB
-    """Messages to one peer are batched up to this size. A larger payload is sent in separate
-    frames.
+    """Messages to one peer are sent in batches, called parcels, of up to this size. A larger
+    payload is sent in separate frames.
     """
     parcel_messages_max: int = 256
     """Maximum messages in one batch."""

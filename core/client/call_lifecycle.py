@@ -1,4 +1,7 @@
-"""Steps common to all calls: finishing, failing, releasing resources, pausing and long-polling."""
+"""Steps common to all calls: finishing, failing, releasing resources, pausing and long-polling.
+
+A *carrier* is an internal call that does the work of other calls, its *riders* (see `runs.py`).
+"""
 
 from __future__ import annotations
 

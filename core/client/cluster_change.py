@@ -25,6 +25,7 @@ def on_cluster_replaced(ctx: StepContext) -> None:
     No message that contains an old ID may reach the new cluster.
     """
     state = ctx.state
+    # Riders are the calls that wait for an internal call (see `runs.py`).
     for record in [record for record in state.calls.values() if record.riders]:
         call_lifecycle.take_riders(ctx, record)
     # A load ends its own internal calls.

@@ -292,6 +292,7 @@ def deliver_completions(ctx: StepContext) -> None:
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     answer = completion.answer
     if completion.slot == "run":
+        # The call is a rider: it has waited for an internal call, its carrier.
         runs.on_carrier_ended(ctx, record, completion)
     elif isinstance(record.op, GetChunks):
         loads.on_completion(ctx, record, completion)

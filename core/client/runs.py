@@ -1,8 +1,8 @@
 """Stores the puts of consecutive chunks as one run (see Runs in protocol.md).
 
 Each put stays a call with its own result. It waits in the step "run" for an internal put of the
-whole run, its *carrier*. If the directory refuses the run, the puts are regrouped into shorter
-runs, and at last sent alone.
+whole run, its *carrier*, and is one of that carrier's *riders*. If the directory refuses the run,
+the puts are regrouped into shorter runs, and at last sent alone.
 
 A copy of a run's head is an internal put, whose carrier is an internal get of the head's blocks.
 """

@@ -372,7 +372,7 @@ class CallRecord(UpdatedInPlace):
     carrier: CallId = BACKGROUND
     """The internal call that this call waits for (see `runs.py`), or ""."""
     riders: tuple[CallId, ...] = ()
-    """The calls that wait for this one."""
+    """The calls that wait for this one, which is their `carrier`."""
     is_internal: bool = False
     head_of: GroupId | None = None
     """For the copy of a run's head, that run."""

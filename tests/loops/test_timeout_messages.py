@@ -14,7 +14,7 @@ SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob(
 def test_every_call_phase_has_a_readable_timeout_message():
     steps = set(re.findall(r'\bstep ?= ?"([a-z ]+)"', SOURCE))
     assert "ask" in steps
-    # A put in the step "run" never times out itself: it gets the outcome of its carrier.
+    # A put in the step "run" never times out itself: it gets the outcome of the run's put.
     assert steps - {"run"} <= set(WAIT_DESCRIPTIONS)
 
 

@@ -516,7 +516,8 @@ class ClientLoop(CallSubmitter):
                 if self._links:
                     self._links.on_request(exchange.target, self._clock_ms())
                 record = self.machine.state.calls[exchange.owner]
-                # A run is written from the buffers of its puts. A head copy uses no caller's.
+                # A run is written from the buffers of its riders, the puts that wait for it. A head
+                # copy uses no caller's.
                 riders = record.riders if type(message) is Write else ()
                 lenders = (
                     riders if record.is_internal and not record.positions else (record.origin,)

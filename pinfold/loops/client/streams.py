@@ -96,6 +96,7 @@ class ClientStreams:
         for (name, caller), transfers in lanes.items():
             running = [job for job in self.pool.jobs if job.node == name]
             is_caller_busy = any(job.caller is caller for job in running)
+            # What fits into a parcel, one batch of messages, is not worth a stream.
             is_small = sum([each.size for each in transfers]) <= self._source.limits.parcel_bytes
             if is_caller_busy or (not is_small and self._source.is_connecting(name)):
                 self._queued += transfers
@@ -247,6 +248,7 @@ class ClientStreams:
     def stop_calls(self, calls: Collection[CallId]) -> None:
         """Stop the transfers of calls that end without the state machine."""
         records = self._machine.state.calls
+        # A put in a run has lent its buffers to its carrier, the internal put of the whole run.
         owners = {*calls, *[records[call].carrier for call in calls if call in records]}
         owners.update([call for call, record in records.items() if record.origin in calls])
         self._stop_transfers([t.token for t in self._transfers.values() if t.call in owners])

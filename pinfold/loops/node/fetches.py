@@ -128,6 +128,7 @@ class StreamFetches:
                 transfers.append(Transfer(token, node, evolve(read, token=token), size, None))
             else:
                 self.try_queue(node, read)
+        # What fits into a parcel, one batch of messages, is not worth a stream.
         is_small = sum([each.size for each in transfers]) <= self._source.limits.parcel_bytes
         if is_small or not self._pool.is_usable(node):
             self._queued.pop(node, None)

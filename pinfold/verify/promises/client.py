@@ -95,7 +95,8 @@ def check_put_waits_for_its_copies(step: ClientStep) -> None:
                 for command, answer in step.list_answered()
                 if getattr(answer, "enough", False)
             ]
-            owner = call.carrier or call.call  # one call stores all chunks of a run
+            # One internal call, the carrier, stores all chunks of a run.
+            owner = call.carrier or call.call
             require((owner, call.op.copies) in confirmed, "REPL-3", "a put returns too early")
 
 
