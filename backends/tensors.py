@@ -228,7 +228,7 @@ class TensorPool:
 
     def view(self, start: int, end: int, layout: Layout, *, is_writable: bool) -> Any:
         block = self._bytes[start:end]
-        dtype = vars(torch).get(layout.dtype)
+        dtype: Any = vars(torch).get(layout.dtype)
         if isinstance(dtype, torch.dtype) and len(block) % dtype.itemsize == 0:
             block = block.view(dtype)
         has_shape = layout.shape and prod(layout.shape) == len(block)
