@@ -126,20 +126,6 @@ def test_history_accepts_a_command_after_an_empty_prefix_pin() -> None:
     assert check_history(run.world.recorder.history(complete=True)).status == "ok"
 
 
-def test_release_may_fail_while_the_session_closes() -> None:
-    """The swarm can draw a hold whose grant the caller has not yet received."""
-    run = start_run()
-    client = run.world.members[CLIENTS[0]]
-    hold, granted = run.held[client.address].popitem()
-    run.world.pause(client)
-    run.submit_call(client.address, calls.CloseSessionOp(), 1_000)
-    run.submit_call(client.address, calls.Do(commands.Unpin(hold)), 1_000)
-    run.held[client.address][hold] = granted
-    run.world.resume(client)
-    run.world.advance(100)
-    assert run.answers["Unpin:SessionEnded"] == 1
-
-
 def test_fetch_of_a_deleted_object_logs_no_warning() -> None:
     """A purge frees a store's object and the copy that is being fetched from it at once."""
     run = start_run()

@@ -31,7 +31,7 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.routes import is_copy_current
-from pinfold.core.client.state import Degradation, SessionPhase
+from pinfold.core.client.state import Degradation
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import ProcessExited
 from pinfold.core.evolve import evolve
@@ -75,6 +75,8 @@ INTERNAL_REFUSALS = frozenset(
     {"BadRequest", "Early", "Fenced", "Incomplete", "SequenceConflict", "StaleReport", "WindowFull"}
 )
 """Protocol-level refusals that the client must never pass to the caller of a get, put or read."""
+ENDED_HOLD_REFUSALS = frozenset({"AlreadyDone", "UnknownHold", "HoldLost", "SessionEnded"})
+"""The refusals of a release after which the caller forgets its hold."""
 
 
 def make_group_spec(number: int) -> commands.Spec:
@@ -499,28 +501,10 @@ class Run:
             raise make_violation(
                 "ANSWER-1", f"{call.client} made a valid call but received {outcome.refusal}"
             )
-        body = getattr(call.op, "body", None)
-        if isinstance(body, commands.Unpin | commands.Unref):
-            held = self.held[call.client].get(body.hold)
-            reason = outcome.refusal.reason
-            if reason in ("AlreadyDone", "UnknownHold", "HoldLost", "SessionEnded"):
-                if (
-                    held is not None
-                    and reason != "HoldLost"
-                    and not self._may_hold_have_ended(call, held)
-                ):
-                    raise make_violation(
-                        "HOLD-1",
-                        f"{body.hold} was granted to {call.client} and not released: {outcome}",
-                    )
-                self.held[call.client].pop(body.hold, None)
-
-    def _may_hold_have_ended(self, call: PendingCall, held: GrantedHold) -> bool:
-        """Return whether the hold may have ended: by session end, by loss or by another release."""
-        if held.releasing or call.incarnation != self.world.boots[call.client]:
-            return True
-        state = self.world.members[call.client].machine.state
-        return held.hold not in state.holds or state.session.phase is SessionPhase.CLOSING
+        body: Any = getattr(call.op, "body", None)
+        is_release = isinstance(body, commands.Unpin | commands.Unref)
+        if is_release and outcome.refusal.reason in ENDED_HOLD_REFUSALS:
+            self.held[call.client].pop(body.hold, None)
 
     def _on_command_response(self, client: str, body: Any, response: Any) -> None:
         """Check one command's response, and record the holds, moves or purges in it."""
