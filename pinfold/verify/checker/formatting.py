@@ -35,6 +35,8 @@ OMITTED_FIELDS = {
 
 def format_value(participants: Participants, value: Any) -> str:
     """Format one value: a group by its name, a copy or hold by its ID, other bytes by a prefix."""
+    if isinstance(value, memoryview):  # whose text would be its address
+        value = bytes(value)
     if isinstance(value, bytes):
         index = participants.group_index.get(value)  # type: ignore[call-overload]
         return participants.groups[index] if index is not None else value.hex()[:6]

@@ -7,7 +7,7 @@
 - "at": virtual time in ms.
 - "who": the process, or `*` for an action on the cluster.
 - "out": the outputs in order, including those that wait for the next commit.
-- "sum": a digest of all fields of the event and its outputs.
+- "sum": a digest of the content of the event and its outputs.
 
 A run's digest is the digest of its trace, so equal digests mean equal events, times, outputs,
 records and order (DET-1).
@@ -18,11 +18,13 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterable, Mapping
+from enum import Enum
+from functools import cache
 from hashlib import blake2b
 from itertools import zip_longest
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, fields, has
 
 from pinfold.core.effects import Ready
 from pinfold.core.events import Tick
@@ -32,6 +34,43 @@ from pinfold.verify.checker import formatting
 
 PERIODIC_EVENTS: Final = (Tick, Heartbeat, HeartbeatSeen)
 """Periodic events, which a failure report omits unless they produced output."""
+SCALAR_TYPES: Final = frozenset({bool, bytes, float, int, str, type(None)})
+
+
+@cache
+def _list_field_names(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind))
+
+
+def _extract_content(value: Any) -> Any:
+    """Return a value as lists of scalars, which are equal in every process.
+
+    A `repr` is not: that of a memoryview has an address, and that of a set follows the hash seed.
+    """
+    kind = type(value)
+    if kind in SCALAR_TYPES:
+        return value
+    if isinstance(value, (tuple, list)):
+        return [_extract_content(item) for item in value]
+    if isinstance(value, Enum):
+        return value.name
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    if isinstance(value, (set, frozenset)):
+        return sorted([repr(_extract_content(item)) for item in value])
+    if isinstance(value, Mapping):
+        return [_extract_content(item) for item in value.items()]
+    if has(kind):
+        names = _list_field_names(kind)
+        return [kind.__name__, *[_extract_content(getattr(value, name)) for name in names]]
+    text = repr(value)
+    if " at 0x" in text:
+        raise TypeError(f"cannot hash the content of {text}: add its type to {__name__}")
+    return text
+
+
+def hash_content(value: Any) -> str:
+    return blake2b(repr(_extract_content(value)).encode(), digest_size=8).hexdigest()
 
 
 @define(frozen=True)
@@ -71,7 +110,7 @@ class Trace:
         else:
             document["event"] = self.describe(event)
             document["out"] = [*self._format_outputs(ready)]
-            document["sum"] = blake2b(f"{event!r}{ready!r}".encode(), digest_size=8).hexdigest()
+            document["sum"] = hash_content((event, ready))
         line = json.dumps(document, separators=(",", ":"))
         self.count += 1
         self._digest.update(line.encode() + b"\n")
