@@ -23,7 +23,8 @@ from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.checker.world_file import list_fast_worlds, load_world, world_names
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import BadRun, SimulationResult
-from pinfold.verify.simulator.run import PROFILES
+from pinfold.verify.simulator.config import CALL_STEPS
+from pinfold.verify.simulator.run import ALL_PROFILES
 
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 NEW_FILE = click.Path(dir_okay=False, path_type=Path)
@@ -299,7 +300,10 @@ def _parse_seeds(text: str) -> range:
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
-    help=f"Number of client and fault actions.  [default: {simulator.DEFAULT_STEPS}]",
+    help=(
+        "Number of client and fault actions.  "
+        f"[default: {simulator.DEFAULT_STEPS}, or {CALL_STEPS} in the profile calls]"
+    ),
 )
 @click.option(
     "--seconds",
@@ -308,10 +312,10 @@ def _parse_seeds(text: str) -> range:
 )
 @click.option(
     "--profile",
-    type=click.Choice(list(PROFILES)),
+    type=click.Choice(list(ALL_PROFILES)),
     default="storm",
     show_default=True,
-    help="Fault profile.",
+    help="Fault profile. `calls` runs only the call model, which checks the client.",
 )
 @click.option(
     "--mutant",
@@ -430,7 +434,7 @@ def run_simulate_command(
             actions=None if actions is None else _parse_actions(actions),
             mutant=mutant or "",
             last=last,
-            steps=steps or simulator.DEFAULT_STEPS,
+            steps=steps,
             seconds=seconds or 0.0,
             trace=trace,
             history=history,

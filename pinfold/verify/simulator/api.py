@@ -16,6 +16,7 @@ import shlex
 import subprocess
 import sys
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from itertools import islice
@@ -23,7 +24,7 @@ from math import inf
 from operator import contains
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import asdict, define, evolve, field
 
@@ -32,13 +33,14 @@ from pinfold.system.clock import monotonic
 from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
 from pinfold.verify.simulator.actions import argument_ranges
-from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.config import CALL_STEPS, Rng
 from pinfold.verify.simulator.custom import register_custom_faults
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import (
+    ALL_PROFILES,
+    CALLS_PROFILE,
     EXTRA_STEPS_MAX,
-    PROFILES,
     ActionGenerator,
     Failure,
     Profile,
@@ -48,13 +50,17 @@ from pinfold.verify.simulator.run import (
     count_faults,
     format_scenario,
     make_initial_steps,
+    name_error_kind,
     run_simulation,
     shrink_failure,
 )
 from pinfold.verify.simulator.scenarios import FAULTS_COMMENT_PREFIX, describe_step
 from pinfold.verify.simulator.scenarios import replay as replay
-from pinfold.verify.simulator.trace import find_first_difference
+from pinfold.verify.simulator.trace import Trace, find_first_difference
 from pinfold.verify.workers import make_worker_pool
+
+if TYPE_CHECKING:
+    from pinfold.verify.simulator.calls.actions import CallFailure
 
 DEFAULT_STEPS: Final = 400
 DEFAULT_LAST_EVENTS: Final = 40
@@ -70,6 +76,8 @@ EXIT_CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 
 
 
 FAILED_VERDICTS: Final = "violated", "stuck", "broken"
+CLUSTER_OPTIONS: Final = "seconds", "history", "faults"
+"""The options that the profile `calls` does not have."""
 
 
 class BadRun(PinfoldError):
@@ -186,17 +194,41 @@ class RunPlan:
 
 
 def make_plan(
-    seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = None, **options: Any
+    seed: int,
+    *,
+    profile: str = "storm",
+    actions: Sequence[Any] | None = None,
+    steps: int | None = None,
+    **options: Any,
 ) -> RunPlan:
-    """Validate the arguments and build a plan.
+    """Validate the arguments and build a plan. If `steps` is None, the profile's default applies.
 
-    Raises `BadRun` for an unknown profile or an invalid action.
+    Raises `BadRun` for an unknown profile, an option that it lacks, or an invalid action.
     """
-    if profile not in PROFILES:
-        raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
+    if profile not in ALL_PROFILES:
+        raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(ALL_PROFILES)}")
+    is_calls = profile == CALLS_PROFILE.name
+    for option in CLUSTER_OPTIONS:
+        if is_calls and options.get(option):
+            raise BadRun(f"the profile calls has no --{option}: omit it, or pass another --profile")
+    if steps is None:
+        steps = CALL_STEPS if is_calls else DEFAULT_STEPS
+    parse = _parse_call_action_json if is_calls else _parse_action_json
     with register_custom_faults(options.get("faults")):
-        steps = None if actions is None else [_parse_action_json(each) for each in actions]
-    return RunPlan(seed, PROFILES[profile], actions=steps, **options)
+        parsed = None if actions is None else [parse(each) for each in actions]
+    return RunPlan(seed, ALL_PROFILES[profile], steps, actions=parsed, **options)
+
+
+def _parse_call_action_json(action: Any) -> Step:
+    from pinfold.verify.simulator.calls.execution import DICE, STEPS
+
+    match action:
+        case [str(name), [dice]] if name in STEPS and type(dice) is int and dice in DICE:
+            return name, (dice,)
+    raise BadRun(
+        f"an action of the profile calls must be [name, [dice]] with dice from 0 to {DICE[-1]} "
+        f"and a name among {', '.join(STEPS)}; got {json.dumps(action)}"
+    )
 
 
 def _parse_action_json(action: Any) -> Step:
@@ -222,7 +254,7 @@ def _parse_action_json(action: Any) -> Step:
 def simulate(
     seed: int,
     *,
-    steps: int = DEFAULT_STEPS,
+    steps: int | None = None,
     profile: str = "storm",
     mutant: str = "",
     seconds: float = 0.0,
@@ -230,9 +262,9 @@ def simulate(
     """Run one simulation and return its result.
 
     The run takes `steps` actions (or `seconds` of virtual time), continues until each fault of the
-    profile has occurred, and then waits for quiescence. `mutant` names a defect from
-    `pinfold.verify.mutants` to inject. Raises `KeyError` for an unknown mutant and `BadRun` for an
-    unknown profile.
+    profile has occurred, and then waits for quiescence. By default, `steps` is 400, or 30 in the
+    profile `calls`. `mutant` names a defect from `pinfold.verify.mutants` to inject. Raises
+    `KeyError` for an unknown mutant and `BadRun` for an unknown profile.
     """
     return run_plan(make_plan(seed, profile=profile, steps=steps, seconds=seconds, mutant=mutant))
 
@@ -251,56 +283,137 @@ def run_plan(plan: RunPlan, *, shorten: bool = False) -> SimulationResult:
 
 def _execute_plan(plan: RunPlan, shorten: bool) -> SimulationResult:
     with planted(plan.mutant) if plan.mutant else nullcontext(), record_coverage() as coverage:
-        outcome = plan.execute()
-        if shorten and isinstance(outcome, Failure):
-            outcome = shrink_failure(
-                outcome, lambda steps: plan.execute(lambda run: iter(steps)), plan.shrink_seconds
-            )
-        call_error = None if isinstance(outcome, Failure) else _run_call_model(plan)
-    run = outcome.run if isinstance(outcome, Failure) else outcome
-    history = run.world.recorder.history(complete=True)
+        if plan.profile.name == CALLS_PROFILE.name:
+            result, trace = _run_calls_profile(plan, shorten)
+        else:
+            result, trace = _run_cluster_profile(plan, shorten)
     if plan.trace is not None:
-        _write_lines(plan.trace, run.world.trace.lines)
-    if plan.history is not None:
-        _write_lines(plan.history, history.format_lines())
-    if isinstance(outcome, Failure):
-        if plan.scenario is not None:
-            notes = [f"Found by `{plan.shell_command()}`", f"{outcome.kind}: {outcome.error}"]
-            notes += (
-                [FAULTS_COMMENT_PREFIX + os.path.relpath(plan.faults, plan.scenario.parent)]
-                if plan.faults
-                else []
-            )
-            _write_lines(
-                plan.scenario,
-                format_scenario(plan.seed, plan.profile.name, outcome.steps, notes).splitlines(),
-            )
-        return _build_result(
-            plan,
-            run,
-            coverage,
-            _classify_failure(outcome.error),
-            outcome.steps if shorten else None,
-        )
-    if call_error is not None:
-        result = _build_result(plan, run, coverage, _classify_failure(call_error), None)
-        return evolve(result, story="\n".join(getattr(call_error, "__notes__", ())).splitlines())
-    return _build_result(plan, run, coverage, _classify_completed_run(plan, run), None)
-
-
-def _run_call_model(plan: RunPlan) -> Exception | None:
-    """Run a swarm seed's executions of the call model, and return the error that they find."""
-    if not plan.profile.is_swarm or plan.actions is not None:
-        return None
-    from pinfold.verify.simulator.calls.execution import (
-        check_calls,  # only this needs the client library
+        _write_lines(plan.trace, trace.lines)
+    return evolve(
+        result,
+        digest=trace.digest(),
+        rows_taken=sorted(coverage.taken),
+        checks_refused=sorted(coverage.refused),
     )
 
-    try:
-        check_calls(plan.seed, plan.steps)
-    except Exception as error:  # noqa: BLE001  # reported with the command that reproduces it
-        return error
-    return None
+
+def _run_cluster_profile(plan: RunPlan, shorten: bool) -> tuple[SimulationResult, Trace]:
+    outcome = plan.execute()
+    if shorten and isinstance(outcome, Failure):
+        outcome = shrink_failure(
+            outcome, lambda steps: plan.execute(lambda run: iter(steps)), plan.shrink_seconds
+        )
+    run = outcome.run if isinstance(outcome, Failure) else outcome
+    trace = run.world.trace
+    if plan.history is not None:
+        _write_lines(plan.history, run.world.recorder.history(complete=True).format_lines())
+    if isinstance(outcome, Failure):
+        if plan.scenario is not None:
+            notes = _list_scenario_notes(plan, outcome.error)
+            text = format_scenario(plan.seed, plan.profile.name, outcome.steps, notes)
+            _write_lines(plan.scenario, text.splitlines())
+        shrunk_steps = outcome.steps if shorten else None
+        return _build_result(plan, run, _classify_failure(outcome.error), shrunk_steps), trace
+    result = _build_result(plan, run, _classify_completed_run(plan, run), None)
+    if plan.profile.is_swarm and plan.actions is None:
+        result = _run_swarm_calls(plan, result, trace, shorten)
+    return result, trace
+
+
+def _list_scenario_notes(plan: RunPlan, error: Exception) -> list[str]:
+    notes = [f"Found by `{plan.shell_command()}`", f"{name_error_kind(error)}: {error}"]
+    if plan.faults and plan.scenario:
+        notes.append(FAULTS_COMMENT_PREFIX + os.path.relpath(plan.faults, plan.scenario.parent))
+    return notes
+
+
+def _run_swarm_calls(
+    plan: RunPlan, result: SimulationResult, trace: Trace, shorten: bool
+) -> SimulationResult:
+    """Run a swarm seed's executions of the call model, and add their first failure to `result`."""
+    # Only the call model needs the client library.
+    from pinfold.verify.simulator.calls.actions import find_failure, shrink_call_failure
+    from pinfold.verify.simulator.calls.execution import draw_swarm_executions
+
+    for execution in draw_swarm_executions(plan.seed, plan.steps):
+        execution.trace = trace
+        if failure := find_failure(execution):
+            if shorten:
+                failure = shrink_call_failure(failure, plan.shrink_seconds)
+            return _report_call_failure(plan, result, failure, shorten)
+    return result
+
+
+def _run_calls_profile(plan: RunPlan, shorten: bool) -> tuple[SimulationResult, Trace]:
+    from pinfold.verify.simulator.calls import actions
+    from pinfold.verify.simulator.calls.execution import Execution
+
+    if plan.actions is None:
+        execution = actions.draw_profile_execution(plan.seed, plan.steps)
+    else:
+        execution = actions.make_execution(plan.seed, plan.actions)
+    if shorten and (failure := actions.find_failure(execution)):
+        execution = actions.shrink_call_failure(failure, plan.shrink_seconds).execution
+    trace = Trace((), None if plan.trace is not None else plan.last)
+    execution = Execution(execution.seed, execution.script, trace)
+    failure = actions.find_failure(execution)
+    faults = Counter[str]()
+    for cluster in execution.clusters:
+        faults.update(cluster.counts.by_name)
+    result = SimulationResult(
+        seed=plan.seed,
+        profile=plan.profile.name,
+        mutant=plan.mutant,
+        verdict="fine",
+        code=EXIT_CODES["fine"],
+        invariant="",
+        what="",
+        digest="",
+        actions=len(execution.script),
+        events=sum(cluster.steps for cluster in execution.clusters),
+        virtual_ms=sum(cluster.now for cluster in execution.clusters),
+        faults=dict(sorted(faults.items())),
+        missing=[],
+        answers={},
+        rows_taken=[],
+        checks_refused=[],
+        history="not judged",
+        history_ops=0,
+        story=[],
+        reproduce=plan.shell_command(),
+    )
+    if failure is not None:
+        result = _report_call_failure(plan, result, failure, shorten)
+    return result, trace
+
+
+def _report_call_failure(
+    plan: RunPlan, result: SimulationResult, failure: CallFailure, is_shrunk: bool
+) -> SimulationResult:
+    """Write the scenario if the plan asks for one, and return `result` with the failure."""
+    from pinfold.verify.simulator.calls.actions import describe_steps, format_step
+
+    execution = failure.execution
+    if plan.scenario is not None:
+        notes = _list_scenario_notes(plan, failure.error)
+        text = format_scenario(
+            execution.seed, CALLS_PROFILE.name, failure.steps, notes, format_step
+        )
+        _write_lines(plan.scenario, text.splitlines())
+    verdict, invariant, description = _classify_failure(failure.error)
+    result = evolve(
+        result,
+        verdict=verdict,
+        code=EXIT_CODES[verdict],
+        invariant=invariant,
+        what=description,
+        story=execution.log[-plan.last :],
+    )
+    if not is_shrunk:
+        return result
+    # An execution is independent of a swarm seed's other cluster, so it is reproduced alone.
+    alone = RunPlan(execution.seed, CALLS_PROFILE, mutant=plan.mutant, actions=failure.steps)
+    return evolve(result, reproduce=alone.shell_command(), steps=describe_steps(execution))
 
 
 RUNS_PER_BATCH = 100
@@ -365,10 +478,10 @@ def _classify_completed_run(plan: RunPlan, run: Run) -> tuple[str, str, str]:
 def _build_result(
     plan: RunPlan,
     run: Run,
-    coverage: Coverage,
     classification: tuple[str, str, str],
     shrunk_steps: Sequence[Step] | None,
 ) -> SimulationResult:
+    """Return a run's result without the digest and the coverage, which the call model extends."""
     world = run.world
     verdict, invariant, description = classification
     return SimulationResult(
@@ -379,15 +492,15 @@ def _build_result(
         code=EXIT_CODES[verdict],
         invariant=invariant,
         what=description,
-        digest=world.trace.digest(),
+        digest="",
         actions=world.trace.count - world.steps,
         events=world.steps,
         virtual_ms=world.now,
         faults=run.faults,
         missing=plan.profile.list_missing_faults(run.faults),
         answers=dict(sorted(run.answers.items())),
-        rows_taken=sorted(coverage.taken),
-        checks_refused=sorted(coverage.refused),
+        rows_taken=[],
+        checks_refused=[],
         history=run.verdict.status if run.verdict is not None else "not judged",
         history_ops=len(world.recorder.history().ops),
         story=list(world.trace.notable_lines)[-plan.last :]

@@ -33,6 +33,8 @@ the older sessions with that name.
 """
 FOREIGN_COPY = CopyId(0, 2**40, 0)
 """The ID of a copy on a disk that belongs to another cluster."""
+CALL_STEPS = 30
+"""The length of an execution of the call model: a new cluster has the most keys to create."""
 T = TypeVar("T")
 
 

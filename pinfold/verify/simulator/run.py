@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar
 
 from attrs import define, evolve, field
 
@@ -203,6 +203,10 @@ PROFILES: Final[dict[str, Profile]] = {
         ),
     )
 }
+"""The profiles of the simulated cluster."""
+
+CALLS_PROFILE: Final = Profile("calls", "one execution of the call model, mostly with streams")
+ALL_PROFILES: Final = PROFILES | {CALLS_PROFILE.name: CALLS_PROFILE}
 
 
 Step = tuple[str, tuple[int, ...]]
@@ -285,7 +289,12 @@ class Failure:
 
     @property
     def kind(self) -> str:
-        return f"{type(self.error).__name__} {getattr(self.error, 'invariant', '')}"
+        return name_error_kind(self.error)
+
+
+def name_error_kind(error: Exception) -> str:
+    """Return what two failures must share to count as the same."""
+    return f"{type(error).__name__} {getattr(error, 'invariant', '')}"
 
 
 def run_simulation(
@@ -340,9 +349,20 @@ def count_faults(run: Run) -> dict[str, int]:
     }
 
 
+class Shrinkable(Protocol):
+    @property
+    def steps(self) -> list[Step]: ...
+
+    @property
+    def kind(self) -> str: ...
+
+
+F = TypeVar("F", bound=Shrinkable)
+
+
 def shrink_failure(
-    failure: Failure, rerun: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf
-) -> Failure:
+    failure: F, rerun: Callable[[Sequence[Step]], object], seconds: float = inf
+) -> F:
     """Shrink a failing run by removing ranges of consecutive actions, large ranges first.
 
     `rerun` executes a list of actions. A shorter list is kept if it fails in the same way. After
@@ -355,7 +375,7 @@ def shrink_failure(
         start = 0
         while start < len(best.steps) and monotonic() < deadline:
             outcome = rerun(best.steps[:start] + best.steps[start + size :])
-            if isinstance(outcome, Failure) and outcome.kind == best.kind:
+            if isinstance(outcome, type(failure)) and outcome.kind == best.kind:
                 best = outcome
             else:
                 start += size
@@ -411,6 +431,8 @@ class ScenarioRunner:
     """
 
     def __init__(self, seed: int, profile: str) -> None:
+        if profile == CALLS_PROFILE.name:
+            raise BadLine("a scenario of the profile calls runs only as a whole: call `replay`")
         if profile not in PROFILES:
             raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
@@ -428,7 +450,13 @@ class ScenarioRunner:
                 _execute_action(self.run, name, numbers)
 
 
-def format_scenario(seed: int, profile: str, steps: Iterable[Step], notes: Sequence[str]) -> str:
+def format_scenario(
+    seed: int,
+    profile: str,
+    steps: Iterable[Step],
+    notes: Sequence[str],
+    format_line: Callable[[Step], str] = format_step,
+) -> str:
     """Format a run as a scenario file, whose replay fails at the same point or completes.
 
     `notes` describes the failure. The first line of each note becomes a comment.
@@ -437,6 +465,6 @@ def format_scenario(seed: int, profile: str, steps: Iterable[Step], notes: Seque
     blocks = [
         comments,
         [f"simulate {seed} {profile}"],
-        [*map(format_step, steps), "rest", "----", "at rest"],
+        [*map(format_line, steps), "rest", "----", "at rest"],
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"

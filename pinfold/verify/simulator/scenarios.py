@@ -15,7 +15,7 @@ from pinfold.verify.simulator.config import STORE, ClusterShape
 from pinfold.verify.simulator.custom import register_custom_faults
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import CLIENTS
-from pinfold.verify.simulator.run import BadLine, ScenarioRunner, Step
+from pinfold.verify.simulator.run import CALLS_PROFILE, BadLine, ScenarioRunner, Step
 
 FAULTS_COMMENT_PREFIX: Final = "faults: "
 """The prefix of a scenario comment that gives the custom faults file, relative to the scenario."""
@@ -57,8 +57,17 @@ def replay(path: str | Path, *, mutant: str = "") -> None:
     match [tokens for line in lines if (tokens := line.partition("#")[0].split())]:
         case [["simulate", seed, profile], *steps] if seed.isdecimal():
             with register_custom_faults(faults), planted(mutant) if mutant else nullcontext():
-                runner = ScenarioRunner(int(seed), profile)
-                for tokens in steps:
-                    runner.execute_line(tokens)
+                _replay_lines(int(seed), profile, steps)
         case _:
             raise BadLine(f"{file} must start with `simulate SEED PROFILE`")
+
+
+def _replay_lines(seed: int, profile: str, lines: Sequence[Sequence[str]]) -> None:
+    if profile == CALLS_PROFILE.name:
+        from pinfold.verify.simulator.calls import actions  # which needs the client library
+
+        actions.replay_lines(seed, lines)
+        return
+    runner = ScenarioRunner(seed, profile)
+    for tokens in lines:
+        runner.execute_line(tokens)

@@ -45,8 +45,16 @@ class SimStreams:
         self.rng = rng
         self.count = count
         self.limits = evolve(LIMITS, parcel_bytes=0)  # simulated blocks are tiny
+        self.jobs_per_fault = JOBS_PER_FAULT
+        self.may_hang = True
+        """Whether a fault may silence a stream. Otherwise each one resets it."""
         self._jobs: list[SimJob] = []
         process.run_threads = self._run_jobs
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a job's thread would now run, or wake the loop."""
+        return any(job.is_due for job in self._jobs)
 
     def is_connecting(self, node: Peer) -> bool:
         return False
@@ -90,11 +98,16 @@ class SimJob(Job):
         self._sent = 0
         self._awaited: dict[str, Transfer] = {}
         self._is_hung = False
-        self._faulty_step = streams.rng.random_below(JOBS_PER_FAULT * len(transfers))
+        self._faulty_step = streams.rng.random_below(streams.jobs_per_fault * len(transfers))
 
     @property
     def holds_buffers(self) -> bool:
         return False
+
+    @property
+    def is_due(self) -> bool:
+        can_send = self._sent < len(self.transfers) and not self._is_hung
+        return bool(can_send or self.answered or self.outcome)
 
     def run(self) -> None:
         for transfer in self.transfers[self._sent :]:
@@ -112,7 +125,7 @@ class SimJob(Job):
         if not self.is_read and rng.flip_coin():
             self.state = JobState.OPEN
             self.answered.append(transfer)  # its bytes are lost in the kernel's buffer
-        self._is_hung = rng.flip_coin()
+        self._is_hung = rng.flip_coin() and self._streams.may_hang
         self._streams.count("streams hung" if self._is_hung else "streams reset")
         if not self._is_hung:
             self.abort(Ending.BROKEN, ConnectionResetError("simulated"))
@@ -133,6 +146,10 @@ class SimJob(Job):
             return False
         if transfer.call not in self._streams.process.machine.state.calls:
             raise InvariantViolation("LENT-1", "a stream fills a buffer after its call returned")
+        if isinstance(message, Blocks) and transfer.attempt is not None:
+            message = evolve(message)  # the network may deliver the original again
+            transfer.attempt.move_to_targets(message)
+            transfer.attempt.verify(message)
         transfer.answer = message
         self.answered.append(transfer)
         self._active_ms = self._streams.process.now_ms()

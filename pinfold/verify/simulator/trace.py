@@ -111,12 +111,23 @@ class Trace:
             document["event"] = self.describe(event)
             document["out"] = [*self._format_outputs(ready)]
             document["sum"] = hash_content((event, ready))
+        line = self._add_line(document)
+        if type(event) not in PERIODIC_EVENTS or document["out"]:
+            self.notable_lines.append(line)
+
+    def record_message(self, now: int, target: str, message: Any) -> None:
+        """Record a delivery in the call model, which does not observe the outputs of steps."""
+        document: dict[str, Any] = {"n": self.count + 1, "at": now, "who": target}
+        document["event"] = type(message).__name__
+        document["sum"] = hash_content(message)
+        self._add_line(document)
+
+    def _add_line(self, document: dict[str, Any]) -> str:
         line = json.dumps(document, separators=(",", ":"))
         self.count += 1
         self._digest.update(line.encode() + b"\n")
         self.lines.append(line)
-        if type(event) not in PERIODIC_EVENTS or document["out"]:
-            self.notable_lines.append(line)
+        return line
 
     def digest(self) -> str:
         return self._digest.hexdigest()

@@ -24,8 +24,10 @@ from pinfold.verify.simulator.calls.callers import CLIENTS
 from pinfold.verify.simulator.calls.model import Fault
 from pinfold.verify.simulator.calls.prompts import NODES, STORE
 from pinfold.verify.simulator.config import Rng
-from pinfold.verify.simulator.faulty_io import Clock
+from pinfold.verify.simulator.faulty_io import Clock, FaultCounts
 from pinfold.verify.simulator.process import SimProcess
+from pinfold.verify.simulator.streams import JOBS_PER_FAULT, SimStreams
+from pinfold.verify.simulator.trace import Trace
 
 SLOTS: Final = 4_096
 RECOVERY_MS: Final = 25_000
@@ -34,9 +36,18 @@ CALL_MS_MAX: Final = 120_000
 NODE_ADDRESSES: Final = tuple(f"node/{name}" for name in NODES)
 SLOW: Final = Faults(duplicate=0.1, reorder=0.2, reorder_ms=10, delay_ms=(0, 5))
 LOSSY: Final = Faults(loss=0.2, duplicate=0.1, reorder=0.2, reorder_ms=300, delay_ms=(0, 5))
+JOBS_PER_FAULT_WHILE_HANGING: Final = 3
 
 
 class _ClientProcess(SimProcess):
+    sim_streams: SimStreams | None = None
+
+    @property
+    def next_run_ms(self) -> int | None:
+        if self.sim_streams is not None and self.sim_streams.is_due:
+            return self._now()
+        return super().next_run_ms
+
     def send(self, target: str, message: Any) -> None:
         if getattr(message, "data", ()):  # a transport has copied the bytes when `send` returns
             message = evolve(message, data=tuple(map(bytes, message.data)))
@@ -73,13 +84,21 @@ class _VirtualLoop(Loop):
 
 
 class VirtualCluster(EmbeddedCluster):
-    """A `Deployment` in which messages and storage take no time, unless a fault delays them."""
+    """A `Deployment` in which messages and storage take no time, unless a fault delays them.
+
+    `trace`, unless it is None, records each delivered message.
+    """
 
     STEPS_MAX = 20_000
     is_virtual = True
 
-    def __init__(self, rng: Rng) -> None:
-        self._clients: dict[str, SimProcess] = {}
+    def __init__(self, rng: Rng, trace: Trace | None = None) -> None:
+        self.counts = FaultCounts()
+        self._trace = trace
+        self._stream_rng: Rng | None = None
+        """None while clients have no streams."""
+        self._are_streams_hanging = False
+        self._clients: dict[str, _ClientProcess] = {}
         self._addresses: dict[str, str] = {}
         self._connections = 0
         self._collected: list[CallFuture] | None = None
@@ -113,9 +132,34 @@ class VirtualCluster(EmbeddedCluster):
         process = _ClientProcess(address, self.wire.port(address), clock, lambda: self.now)
         process.loop = _VirtualLoop(config, self, process)
         self._clients[address] = process
+        self._update_streams()
         cache = Connection(process.loop)
         cache._finalizer.detach()  # the garbage collector must not run the cluster
         return cache
+
+    def use_streams(self, rng: Rng) -> None:
+        """Give present and future clients streams, which are sometimes reset."""
+        self._stream_rng = rng
+        self._update_streams()
+
+    def hang_streams(self) -> None:
+        """Until `recover`, make streams fail more often, and half of those silently."""
+        self._are_streams_hanging = True
+        self._update_streams()
+
+    def _update_streams(self) -> None:
+        if self._stream_rng is None:
+            return
+        is_hanging = self._are_streams_hanging
+        for process in self._clients.values():
+            streams = process.sim_streams
+            if streams is None:
+                streams = SimStreams(process, self._stream_rng, self.counts.increment)
+                process.sim_streams = streams
+                process.loop.use_streams(streams, streams, warn=lambda _: None)
+            # A reset costs no time, so the model needs no fault to excuse it.
+            streams.may_hang = is_hanging
+            streams.jobs_per_fault = JOBS_PER_FAULT_WHILE_HANGING if is_hanging else JOBS_PER_FAULT
 
     @contextmanager
     def together(self) -> Iterator[None]:
@@ -164,6 +208,8 @@ class VirtualCluster(EmbeddedCluster):
         if blocks and (delivery.source, delivery.target) == self._damaged_link:
             *intact, last = blocks
             message = evolve(message, data=(*intact, bytes(len(last))))
+        if self._trace is not None:
+            self._trace.record_message(self.now, delivery.target, message)
         if delivery.target in self._clients:
             self._clients[delivery.target].inbox.append((delivery.source, message))
         else:
@@ -221,6 +267,7 @@ class VirtualCluster(EmbeddedCluster):
         if may_lose_data:
             faults.append((Fault.NODE_LOSS, partial(self.restart_node, name)))
         fault, begin = rng.pick(faults)
+        self.counts.increment(f"{fault.name.lower()} faults".replace("_", " "))
         self._interrupt(rng, begin)
         return fault
 
@@ -244,6 +291,8 @@ class VirtualCluster(EmbeddedCluster):
         self.advance(rng.pick((0, RECOVERY_MS // 2)))  # the faults may outlast background work
         self._interrupts.clear()
         self._damage_bytes("", "")
+        self._are_streams_hanging = False
+        self._update_streams()
         self.wire.heal_all_partitions()
         self.wire.set_all_faults(NO_FAULTS)
         self.advance(RECOVERY_MS)

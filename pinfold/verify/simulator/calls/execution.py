@@ -7,21 +7,45 @@ from contextlib import contextmanager
 from typing import Final
 from unittest.mock import patch
 
+from attrs import define, field
+
 from pinfold.client import batches
+from pinfold.core.client import rpc
 from pinfold.loops.client import windows
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.cluster import VirtualCluster
-from pinfold.verify.simulator.calls.model import CallModel
-from pinfold.verify.simulator.calls.prompts import STORE, format_key
+from pinfold.verify.simulator.calls.model import CallModel, Fault
+from pinfold.verify.simulator.calls.prompts import BLOCK_BYTES, STORE, format_key
 from pinfold.verify.simulator.calls.puts import store_chain
 from pinfold.verify.simulator.calls.steps import WEIGHTS, Step, recover, release_all, run_step
-from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.config import CALL_STEPS, Rng
+from pinfold.verify.simulator.trace import Trace
 
-EXECUTION_STEPS: Final = 30
-"""Executions are short, because a new cluster has the most keys to create."""
 ACTIONS_PER_EXECUTION: Final = 125
+DICE: Final = range(2**32)
+STEPS_PER_HANG: Final = 15
 Script = Sequence[tuple[Step, int]]
+
+
+def use_streams(callers: Callers, rng: Rng, *_: object) -> None:
+    """Move blocks on streams from now on. As a step, it is shrunk away if a failure needs none."""
+    assert isinstance(callers.cluster, VirtualCluster)
+    callers.log.append("clients use streams")
+    callers.cluster.use_streams(rng)
+
+
+def hang_streams(callers: Callers, *_: object) -> None:
+    assert isinstance(callers.cluster, VirtualCluster)
+    callers.log.append(f"fault: streams hang, so {Fault.DELAY.value}")
+    callers.cluster.hang_streams()
+    callers.model.faults.append(Fault.DELAY)
+
+
+STEPS: Final[dict[str, Step]] = {
+    step.__name__: step for step in (*WEIGHTS, use_streams, hang_streams)
+}
+"""The steps of a virtual cluster, by their names in `--actions` and in scenario files."""
 
 
 def draw_script(rng: Rng, length: int) -> Script:
@@ -29,11 +53,18 @@ def draw_script(rng: Rng, length: int) -> Script:
     table: list[Step] = [store_chain]
     for step, weight in WEIGHTS.items():
         table += [step] * weight * rng.pick((0, 1, 1, 2))
-    return [(rng.pick(table), rng.random_below(2**32)) for _ in range(length)]
+    return [(rng.pick(table), rng.pick(DICE)) for _ in range(length)]
+
+
+def draw_script_with_streams(rng: Rng, length: int) -> Script:
+    script: list[tuple[Step, int]] = [(use_streams, rng.pick(DICE))]
+    for step, dice in draw_script(rng, length - 1):
+        script.append((hang_streams if rng.one_in(STEPS_PER_HANG) else step, dice))
+    return script
 
 
 @contextmanager
-def start_callers(seed: int, **options: bool) -> Iterator[Callers]:
+def start_callers(seed: int, trace: Trace | None = None, **options: bool) -> Iterator[Callers]:
     """Yield callers on a new cluster. Afterwards, end the faults and audit everything."""
     rng = Rng(seed)
     window_calls = rng.mostly(windows.WINDOW_CALLS, 2, 4)
@@ -41,8 +72,9 @@ def start_callers(seed: int, **options: bool) -> Iterator[Callers]:
     with (
         patch.object(windows, "WINDOW_CALLS", window_calls),
         patch.object(batches, "LOAD_CHUNKS_MAX", load_chunks),
+        patch.object(rpc, "STREAMED_BYTES_MIN", 2 * BLOCK_BYTES),
     ):
-        cluster = VirtualCluster(rng)
+        cluster = VirtualCluster(rng, trace)
         callers = Callers(cluster, rng, **options)
         yield callers
         run_step(callers, recover, seed)
@@ -50,13 +82,6 @@ def start_callers(seed: int, **options: bool) -> Iterator[Callers]:
         run_step(callers, release_all, seed)
         cluster.check()
         callers.close()
-
-
-def _execute(seed: int, script: Script, **options: bool) -> CallModel:
-    with start_callers(seed, **options) as callers:
-        for step, dice in script:
-            run_step(callers, step, dice)
-    return callers.model
 
 
 def check_runs_keep_as_much(with_runs: CallModel, without: CallModel) -> None:
@@ -73,19 +98,66 @@ def check_runs_keep_as_much(with_runs: CallModel, without: CallModel) -> None:
             require(STORE in places or len(places) >= copies, "CALL-6", problem)
 
 
+@define
+class Execution:
+    """One script on one seed's cluster, and what it did, also if `check` has raised."""
+
+    seed: int
+    script: Script
+    trace: Trace | None = None
+    """Receives the steps, the calls with their results, and the messages."""
+    clusters: list[VirtualCluster] = field(factory=list)
+    log: list[str] = field(factory=list)
+    """The calls and results on the latest cluster."""
+    log_by_step: list[list[str]] = field(factory=list)
+    """The part of `log` that belongs to each step that has started."""
+
+    def check(self) -> None:
+        """Run the script. One seed in four loses no node, has no quota, and runs it with `run=1`
+        too.
+        """
+        if self.seed % 4:
+            self._run_script()
+        else:
+            with_runs = self._run_script(may_lose_data=False)
+            without = self._run_script(may_lose_data=False, has_runs=False)
+            check_runs_keep_as_much(with_runs, without)
+
+    def _run_script(self, **options: bool) -> CallModel:
+        with start_callers(self.seed, self.trace, **options) as callers:
+            assert isinstance(callers.cluster, VirtualCluster)
+            self.clusters.append(callers.cluster)
+            self.log = callers.log
+            self.log_by_step = []
+            for step, dice in self.script:
+                self._run_step(callers, step, dice)
+        return callers.model
+
+    def _run_step(self, callers: Callers, step: Step, dice: int) -> None:
+        self._record(callers, "*", f"{step.__name__} {dice}")
+        start = len(callers.log)
+        try:
+            run_step(callers, step, dice)
+        finally:
+            self.log_by_step.append(callers.log[start:])
+            for line in callers.log[start:]:
+                self._record(callers, "caller", line)
+
+    def _record(self, callers: Callers, who: str, text: str) -> None:
+        if self.trace is not None:
+            self.trace.record_event(callers.cluster.now, who, text)
+
+
+def draw_execution(seed: int, length: int = CALL_STEPS, *, has_streams: bool = False) -> Execution:
+    draw = draw_script_with_streams if has_streams else draw_script
+    return Execution(seed, draw(Rng(seed), length))
+
+
 def check_execution(seed: int) -> None:
-    """Run one script. One in four loses no node and has no quota, and runs again with `run=1`."""
-    script = draw_script(Rng(seed), EXECUTION_STEPS)
-    if seed % 4:
-        _execute(seed, script)
-    else:
-        with_runs = _execute(seed, script, may_lose_data=False)
-        without = _execute(seed, script, may_lose_data=False, has_runs=False)
-        check_runs_keep_as_much(with_runs, without)
+    draw_execution(seed).check()
 
 
-def check_calls(seed: int, actions: int) -> None:
-    """Run the executions of a swarm seed that has this many actions."""
+def draw_swarm_executions(seed: int, actions: int) -> list[Execution]:
+    """Return the executions of a swarm seed that has this many actions."""
     count = actions // ACTIONS_PER_EXECUTION
-    for number in range(count):
-        check_execution(seed * count + number)
+    return [draw_execution(seed * count + number) for number in range(count)]
