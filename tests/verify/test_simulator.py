@@ -290,7 +290,8 @@ def test_simulation_failure_ends_with_repro_command() -> None:
     report = format_failure(outcome)
     lines = [text for text in report if text.startswith("REPRODUCE: ")]
     assert report[-1:] == lines
-    assert outcome.invariant in report[-2]
+    assert outcome.invariant in report[-3]
+    assert "the check itself may be wrong" in report[-2]
     assert 0 < len(outcome.story) <= 40
     arguments = shlex.split(lines[0].removeprefix("REPRODUCE: pinfold simulate"))
     assert arguments == [

@@ -53,7 +53,7 @@ def test_simulation_failure_is_found_shrunk_and_replayed(
     assert "1 runs" in text
     assert "faults: meteor 1" in text
     assert run_cli(*shlex.split(re.search("REPRODUCE: pinfold (.*)", text)[1]))[0] == 12
-    with pytest.raises(InvariantViolation, match="hit"):
+    with pytest.raises(InvariantViolation, match=r"hit\n.*the check itself may be wrong"):
         simulator.replay(file)
     fatal_fault_script_path.write_text(FATAL_FAULT_SOURCE.replace("== 2", "< 0"))
     simulator.replay(file)

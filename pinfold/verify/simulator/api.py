@@ -54,7 +54,11 @@ from pinfold.verify.simulator.run import (
     run_simulation,
     shrink_failure,
 )
-from pinfold.verify.simulator.scenarios import FAULTS_COMMENT_PREFIX, describe_step
+from pinfold.verify.simulator.scenarios import (
+    DIAGNOSIS_ADVICE,
+    FAULTS_COMMENT_PREFIX,
+    describe_step,
+)
 from pinfold.verify.simulator.scenarios import replay as replay
 from pinfold.verify.simulator.trace import Trace, find_first_difference
 from pinfold.verify.workers import make_worker_pool
@@ -531,7 +535,8 @@ def format_failure(outcome: SimulationResult) -> list[str]:
     if outcome.verdict == "fine":
         return []
     steps = [f"{number:3}. {step}" for number, step in enumerate(outcome.steps, 1)]
-    return [*(steps or outcome.story), outcome.what, f"REPRODUCE: {outcome.reproduce}"]
+    advice = [DIAGNOSIS_ADVICE] if outcome.has_failed else []
+    return [*(steps or outcome.story), outcome.what, *advice, f"REPRODUCE: {outcome.reproduce}"]
 
 
 def worst_exit_code(outcomes: Sequence[SimulationResult]) -> int:

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
+from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import MovePolicy
 from pinfold.verify.input_files import read_input
 from pinfold.verify.mutants import planted
@@ -19,6 +20,10 @@ from pinfold.verify.simulator.run import CALLS_PROFILE, BadLine, ScenarioRunner,
 
 FAULTS_COMMENT_PREFIX: Final = "faults: "
 """The prefix of a scenario comment that gives the custom faults file, relative to the scenario."""
+DIAGNOSIS_ADVICE: Final = (
+    "This may be a bug in pinfold, or the check itself may be wrong: compare the run with the "
+    "documented rule before you change either."
+)
 
 
 def describe_step(step: Step, shape: ClusterShape) -> str:
@@ -57,7 +62,11 @@ def replay(path: str | Path, *, mutant: str = "") -> None:
     match [tokens for line in lines if (tokens := line.partition("#")[0].split())]:
         case [["simulate", seed, profile], *steps] if seed.isdecimal():
             with register_custom_faults(faults), planted(mutant) if mutant else nullcontext():
-                _replay_lines(int(seed), profile, steps)
+                try:
+                    _replay_lines(int(seed), profile, steps)
+                except InvariantViolation as violation:
+                    violation.add_note(DIAGNOSIS_ADVICE)
+                    raise
         case _:
             raise BadLine(f"{file} must start with `simulate SEED PROFILE`")
 
