@@ -139,7 +139,7 @@ newest:
 	  PYTHON=$(PYTHON) tests/engines/run --latest && exit $$checks
 
 ### Verification (specs/verification.md)
-.PHONY: explore explore-share check-full swarm prove spec mutants mutants-full mutation find
+.PHONY: explore explore-share check-full swarm new-seeds prove spec mutants mutants-full mutation find
 
 ## Model-check the fast worlds with a coverage floor, and then their mutants
 # QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
@@ -156,10 +156,18 @@ RESULTS_PAGE := specs/results.md
 check-full: $(STAMP)
 	$(BIN)/pinfold check --all --deep $(RESULTS_PAGE:%=--write-results %) $(CHECK_FLAGS)
 
-## Simulate random subsets of all features and faults, with a coverage floor
+## Simulate random subsets of all features and faults with a coverage floor, calls, and the fixed seeds
+# QUICK=1 also leaves out the fixed seeds, and most seeds of the profile calls.
 SWARM_SEEDS := 60..129
+CALL_SEEDS := $(if $(QUICK),0..19,0..199)
 swarm: $(STAMP)
 	$(BIN)/pinfold simulate --profile swarm --seeds $(SWARM_SEEDS) --jobs 2 $(if $(QUICK),,--coverage 95)
+	$(BIN)/pinfold simulate --profile calls --seeds $(CALL_SEEDS) --jobs 2
+	$(if $(QUICK),,$(BIN)/python -m tests.verify.seeds fixed)
+
+## Simulate this version's new seeds once, and require a diagnosis of each failure; resumable
+new-seeds: $(STAMP)
+	$(BIN)/python -m tests.verify.seeds new
 
 ## Prove that every transition preserves every record-level invariant
 prove: $(STAMP)

@@ -1,5 +1,6 @@
 """The scripts in .ci/ report every failure, and `make help` lists every target."""
 
+import fnmatch
 import os
 import re
 import shutil
@@ -21,6 +22,21 @@ echo "1 passed"
 """Stands in for each long check. It fails if its command line matches `FAILING`."""
 TOOLS = ("make", "java", "chromium", "etcd", "etcdctl", "promtool", "weed", "kube-apiserver")
 SCRIPTS = (".venv/bin/python", "tests/engines/run", "tests/backends/etcd/fetch_newer")
+ENTRY_FILES = {
+    "new-seeds": ["tests/verify/seeds.py"],
+    "etcd": ["tests/backends/etcd/*.py"],
+    "proofs": ["proofs/**/*.py"],
+    "tla": ["specs/bind/*.py"],
+    "mutants": ["tests/mutants/*.py"],
+    "engines": ["tests/engines/**/*.py"],
+    "cuda": [
+        "tests/engines/cuda/**/*.py",
+        "tests/client/test_cuda.py",
+        "tests/client/test_tensors.py",
+        "tests/backends/test_tier_hbm.py",
+    ],
+}
+"""By part of the release check, the code that it runs besides pinfold."""
 
 
 @pytest.fixture
@@ -85,7 +101,7 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     run = run_script(clone, ".ci/release", failing="fetch_newer| spec$")
     assert run.returncode == 1
     assert list_failed_steps(run.stdout) == {"etcd", "tla"}
-    assert {"prove", "swarm", "explore"} <= set(list_make_targets_called(clone))
+    assert {"new-seeds", "prove", "swarm", "explore"} <= set(list_make_targets_called(clone))
 
     assert run_script(clone, ".ci/release").returncode == 0
     assert list_make_targets_called(clone) == ["test", "spec"]
@@ -95,16 +111,82 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     assert list_make_targets_called(clone) == ["explore"]
 
 
-def test_new_seeds_change_only_with_the_packages_source(clone: Path) -> None:
-    def select_seeds_after_adding(file: str) -> str:
-        (clone / file).parent.mkdir()
-        (clone / file).touch()
-        run_script(clone, ".ci/release", "new-seeds")
-        return re.findall(r"SWARM_SEEDS=(\S+)", (clone / "calls").read_text())[0]
+def run_release_check(clone: Path) -> set[str]:
+    """Return the parts that were not skipped."""
+    (clone / ".ci/run").write_text("")  # whose steps would look like parts
+    run = run_script(clone, ".ci/release")
+    assert run.returncode == 0, run.stderr
+    ran = re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
+    return set(ran)
 
-    first = select_seeds_after_adding("core/a.py")
-    assert select_seeds_after_adding("docs/a.md") == first
-    assert select_seeds_after_adding("pinfold/a.py") != first
+
+def test_edit_of_a_page_undoes_only_the_parts_that_read_it(clone: Path) -> None:
+    every_part = run_release_check(clone)
+    assert len(every_part) == 13
+    readers = {
+        "specs/results.md": {"ci"},
+        "README.md": {"ci", "package", "long-tests", "engines"},
+        "docs/engines/vllm.md": {"ci", "long-tests", "engines", "cuda"},
+        "tests/verify/fixed_seeds.txt": {"ci", "swarm", "new-seeds"},
+        "specs/worlds/move.toml": every_part,
+    }
+    for file, parts in readers.items():
+        (clone / file).parent.mkdir(parents=True, exist_ok=True)
+        (clone / file).write_text("edited")
+        assert run_release_check(clone) == parts, file
+
+
+@pytest.mark.parametrize(
+    ("file", "failed"), [("notes.md", set()), ("new.py", {"proofs", "unchanged files"})]
+)
+def test_edit_during_the_check_fails_its_readers(clone: Path, file: str, failed: set[str]) -> None:
+    (clone / "bin/make").write_text(f'#!/bin/bash\n[ "$2" != prove ] || touch {file}\n')
+    run = run_script(clone, ".ci/release", "worlds", "proofs")
+    assert list_failed_steps(run.stdout) == failed
+
+
+def list_entry_files(part: str) -> list[Path]:
+    """Return the Python files with which a part of the release check starts."""
+    if part == "long-tests":
+        tests = [file for file in ROOT.glob("tests/**/test_*.py") if "engines" not in file.parts]
+        return [file for file in tests if re.search(r"mark\.(slow|nightly)\b", file.read_text())]
+    files = [file for pattern in ENTRY_FILES[part] for file in ROOT.glob(pattern)]
+    if part == "mutants":
+        lists = "".join(file.read_text() for file in ROOT.glob("tests/mutants/*.toml"))
+        files += [ROOT / name for name in re.findall(r'"(tests/\S+\.py)::', lists)]
+    return files
+
+
+def list_named_pages(files: list[Path]) -> set[str]:
+    """Return the Markdown paths in the strings of these files, and of the helpers they import."""
+    pages = set()
+    seen = set(files)
+    while files:
+        text = files.pop().read_text()
+        lines = [line for line in text.splitlines() if "tmp_path /" not in line]
+        pages.update(re.findall(r'"([^"\s]+\.md)"', "\n".join(lines)))
+        imports = re.findall(r"from ((?:tests|benchmarks)[\w.]*) import (\([^)]*|.*)", text)
+        for module, names in imports:
+            path = ROOT / module.replace(".", "/")
+            paths = [path, *(path / name for name in re.findall(r"\w+", names))]
+            helpers = {each.with_suffix(".py") for each in paths} - seen
+            seen |= helpers
+            files += filter(Path.is_file, helpers)
+    return pages
+
+
+@pytest.mark.parametrize("part", [*ENTRY_FILES, "long-tests"])
+def test_part_depends_on_the_pages_that_its_code_names(part: str) -> None:
+    script = (ROOT / ".ci/release").read_text()
+    table = dict(re.findall(r'^  \[(\S+)\]="(.*)"', script, re.MULTILINE))
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("specs/**/*.md")]
+    paths = [str(page.relative_to(ROOT)) for page in pages]
+    declared = [
+        path for each in table.get(part, "").split() for path in fnmatch.filter(paths, each)
+    ]
+    for name in list_named_pages([ROOT / "tests/conftest.py", *list_entry_files(part)]):
+        pattern = re.sub(r"{.*?}", "*", name)
+        assert fnmatch.filter(declared, f"*{pattern}"), f"add {name} to also_reads in .ci/release"
 
 
 def test_release_check_refuses_an_unknown_part(clone: Path) -> None:
