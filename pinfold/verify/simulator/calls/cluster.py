@@ -10,7 +10,7 @@ from itertools import permutations
 from typing import Any, Final
 
 from pinfold.client.connection import Connection, build_client_config
-from pinfold.client.loop import Loop
+from pinfold.client.loop import LoopRunner
 from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.errors import InvariantViolation
@@ -54,18 +54,14 @@ class _ClientProcess(SimProcess):
         self.port.send(target, message)
 
 
-class _VirtualLoop(Loop):
+class _VirtualLoop(LoopRunner):
     """A connection's loop without a thread. Its calls have ended when they are submitted."""
 
     def __init__(self, config: ClientConfig, cluster: VirtualCluster, process: SimProcess) -> None:
-        self._init_state(config)
-        self._clock_ms = process.now_ms
+        super().__init__(config, process.now_ms)
         self._cluster = cluster
         self.attach_wire(process)
         self.detect_broken_links(warn=lambda *_: None)
-
-    def _is_in_io_thread(self) -> bool:
-        return False
 
     def submit_all(self, *arguments: Any, **options: Any) -> list[CallFuture]:
         futures = super().submit_all(*arguments, **options)
