@@ -93,8 +93,7 @@ class InterruptibleFuture(Future[T]):
     def wait(self, timeout_s: float | None = None) -> bool:
         """Return whether the future is done within the timeout."""
         if not self._is_done and self.notify_when_done(waiter := SimpleQueue[None]()):
-            with suppress(Empty):
-                waiter.get(timeout=timeout_s and max(0, timeout_s))
+            _wait_for_item(waiter, timeout_s)
             with self._listeners_lock:
                 if not self._is_done:
                     self._queues.remove(waiter)
@@ -115,6 +114,18 @@ class InterruptibleFuture(Future[T]):
             raise self._error
         finally:
             del self  # the error's traceback would form a cycle with this future
+
+
+def _wait_for_item(queue: SimpleQueue[None], timeout_s: float | None) -> None:
+    """Wait on the clock that times the calls, so that no caller gives up before its call does."""
+    if timeout_s is None:
+        queue.get()
+        return
+    deadline_s = monotonic() + timeout_s
+    while (remaining_s := deadline_s - monotonic()) > 0:
+        with suppress(Empty):
+            queue.get(timeout=remaining_s)
+            return
 
 
 def wait_for_all(futures: Iterable[InterruptibleFuture[Any]], timeout_s: float) -> None:
