@@ -9,7 +9,7 @@ from typing import Any, get_args
 import attrs
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pinfold.core import orders, requests
@@ -78,8 +78,8 @@ def convert_payload_to_bytes(message: Any) -> Any:
     )
 
 
-@pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
-def test_every_message_type_round_trips(kind: type) -> None:
+def check_round_trips(kind: type, examples: int) -> None:
+    @settings(max_examples=examples)
     @given(message_strategy(kind), st.text(max_size=20), st.text(max_size=20))
     def check_round_trip(message: Any, source: str, store: str) -> None:
         frames = [
@@ -96,6 +96,18 @@ def test_every_message_type_round_trips(kind: type) -> None:
         )
 
     check_round_trip()
+
+
+@pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
+def test_every_message_type_round_trips(kind: type) -> None:
+    """The codec is generated from the field types, so the types share most of their code."""
+    check_round_trips(kind, settings().max_examples // 10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
+def test_many_messages_of_every_type_round_trip(kind: type) -> None:
+    check_round_trips(kind, settings().max_examples)
 
 
 def test_codec_registry_covers_all_message_types() -> None:

@@ -91,11 +91,12 @@ def decode_and_format_result(decode: Any, data: Any) -> str:
         return "refused"
 
 
+@pytest.mark.parametrize("examples", [2, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_packer_agrees_with_reference_pack_and_unpack(kind: type) -> None:
+def test_packer_agrees_with_reference_pack_and_unpack(kind: type, examples: int) -> None:
     packer = Packer(kind)
 
-    @settings(max_examples=5)
+    @settings(max_examples=examples)
     @given(make_strategy_for_type(kind))
     def check_agreement(value: Any) -> None:
         data = packer.encode(value)
