@@ -9,7 +9,7 @@ import pytest
 from pinfold.core import commands as commands
 from pinfold.core import reports
 from pinfold.core.directory.records.table import MOVING, READABLE, TRANSITIONS, On, Transition
-from pinfold.core.directory.state import SELF_KEY
+from pinfold.core.directory.state import SELF_KEY, Group
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Reason, Role, State
 from pinfold.verify.coverage import record_coverage
@@ -25,6 +25,7 @@ from tests.support.directory_harness import (
     make_inventory_entry,
     make_spec,
 )
+from tests.support.growing_records import GrowingHarness
 
 N4 = NodeName("n4")
 N5 = NodeName("n5")
@@ -228,4 +229,5 @@ def trigger_transition(transition: Transition, harness: type[DirectoryHarness]) 
 
 @pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
 def test_every_transition_can_be_triggered_by_real_events(transition: Transition) -> None:
-    trigger_transition(transition, DirectoryHarness)
+    """Each also keeps the fields that a later release has added to the records."""
+    assert Group in trigger_transition(transition, GrowingHarness).rewritten

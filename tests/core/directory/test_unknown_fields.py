@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from pinfold.core import commands
-from pinfold.core.directory.records.table import TRANSITIONS, Transition
 from pinfold.core.directory.state import (
     SELF_KEY,
     Group,
@@ -21,7 +20,6 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Tier
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import TierFill
-from tests.core.directory.test_transitions import trigger_transition
 from tests.support.directory_harness import N1, N2, group_id_of
 from tests.support.growing_records import GrowingHarness, make_unknown_fields
 
@@ -32,11 +30,6 @@ def growing_harness_fixture() -> GrowingHarness:
     world.fill_every_table()
     world.rewritten.clear()
     return world
-
-
-@pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
-def test_unknown_fields_survive_every_transition(transition: Transition) -> None:
-    assert Group in trigger_transition(transition, GrowingHarness).rewritten
 
 
 def test_unknown_fields_survive_changes_of_other_records(world: GrowingHarness) -> None:
