@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from pinfold.backends.metadata.memory import MemoryStore
+from pinfold.backends.metadata.memory import MemoryStore, Tables
 from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.answers import Answered, Created, Refused, Told
@@ -102,6 +102,7 @@ class DirectoryHarness:
         specs = (StoreSpec(STORE, stores),) if stores else ()
         self.config = DirectoryConfig(stores=specs, **config)
         self.store = MemoryStore(RECORD_TYPES, store_id="hand")
+        self._reloaded_contents: Tables | None = None
         self.now = 0
         self.sent: list[tuple[Peer, Any]] = []
         self.ready = Ready()
@@ -140,8 +141,18 @@ class DirectoryHarness:
     def _commit(self, ready: Ready) -> None:
         assert self.store.commit(ready.persist) is Outcome.DONE
 
+    def _reload_state(self) -> DirectoryState:
+        """Load the store, unless its contents are unchanged: half of all steps commit nothing."""
+        if type(self.store) is not MemoryStore:
+            return Directory.load(self.store.load())
+        contents = {name: dict(table) for name, table in self.store._medium.tables.items()}
+        if contents != self._reloaded_contents:
+            self._reloaded_state = Directory.load(self.store.load())
+            self._reloaded_contents = contents
+        return self._reloaded_state
+
     def _check_state_is_persisted(self) -> None:
-        reloaded = Directory.load(self.store.load())
+        reloaded = self._reload_state()
         for name in (*DURABLE, *INDEXES):
             assert getattr(reloaded, name) == getattr(self.state, name), f"DUR-1: {name}"
         meta = reloaded.meta
