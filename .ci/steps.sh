@@ -17,14 +17,23 @@ trap 'exit 130' INT
 
 run_make() { make --no-print-directory "$@"; }
 
-# step NAME COMMAND...: run a command under a heading, and record its outcome and duration.
+# step NAME COMMAND...: run a command under a heading, and record its outcome, duration and CPU time.
 step() {
-  local name="$1" started=$SECONDS outcome=passed
+  local name="$1" started=$SECONDS outcome=passed usage="$scratch/usage.$BASHPID"
   printf '\n== %s (at minute %d)\n' "$name" $((SECONDS / 60))
-  (set -eo pipefail; "${@:2}")
+  # In a subshell, `times` leaves out the lanes that end meanwhile.
+  (
+    (set -eo pipefail; "${@:2}")
+    code=$?
+    times >"$usage"
+    exit $code
+  )
   [ $? -eq 0 ] || outcome=FAILED
-  printf '%s %5d s  %s\n' "$outcome" $((SECONDS - started)) "$name" | tee -a "$results"
+  printf '%s %5d s %5d CPU s  %s\n' "$outcome" $((SECONDS - started)) "$(sum_times "$usage")" "$name" | tee -a "$results"
 }
+
+# Add up the user and system times in the output of `times`, such as `1m2.345s 0m0.678s`.
+sum_times() { tr ',ms' '.  ' <"$1" | awk '{ total += 60 * ($1 + $3) + $2 + $4 } END { printf "%d", total + 0.5 }'; }
 
 # start_lane FUNCTION NICENESS: run a function's steps in the background.
 start_lane() {
