@@ -11,6 +11,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 
 from pinfold.verify.mutants import MUTANTS, planted
 from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
+from tests.support.launcher.plugin import LauncherPlugin
 from tests.support.server_warnings import ServerWarnings
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -57,6 +58,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     group.addoption("--slow", action="store_true", help="also run the tests marked `slow`")
     group.addoption(
+        "--stall",
+        action="store_true",
+        help="run only the tests with real processes, and suspend those at random",
+    )
+    group.addoption(
         "--suite",
         choices=SUITES,
         help="run only this suite (tests/suites.py), unless paths are given",
@@ -65,6 +71,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(ServerWarnings(), "server_warnings")
+    config.pluginmanager.register(LauncherPlugin(stalls=config.getoption("--stall")), "launcher")
 
 
 def get_selected_suite(config: pytest.Config) -> str | None:

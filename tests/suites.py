@@ -50,6 +50,7 @@ PRODUCT_EXCEPTIONS = (
     "tests/processes/test_keys.py",
     "tests/processes/test_node_process.py",
     "tests/processes/test_node_senders.py",
+    "tests/processes/test_smoke.py",
 )
 """Files in the folders above that stay in the product suite."""
 

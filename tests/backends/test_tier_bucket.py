@@ -168,6 +168,7 @@ def test_bucket_that_hangs_at_startup_gets_ownership_marker_later(
         ({}, "missing", "the bucket does not exist"),
     ],
 )
+@pytest.mark.processes
 def test_bucket_misconfiguration_gives_clear_error(
     changed, name, message, monkeypatch, tmp_path, capfd
 ):
@@ -190,6 +191,7 @@ def test_bucket_misconfiguration_gives_clear_error(
 
 
 @pytest.mark.server_warns("storage I/O failed")
+@pytest.mark.processes
 def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, monkeypatch):
     """A new cluster that is restored from the bucket alone then serves the same groups."""
     monkeypatch.chdir(tmp_path)
@@ -286,6 +288,7 @@ def test_cluster_survives_expiry_and_store_faults(bucket_url):
         assert list(map(bytes, cache.get_cache(make_key(0)).data)) == data
 
 
+@pytest.mark.processes
 def test_hit_costs_its_own_bytes(bucket_url):
     values = partial_hits.VALUES | {
         "stores.plain.path": f"{bucket_url}/plain",

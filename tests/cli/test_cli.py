@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,15 @@ from pinfold.core.errors import REFUSALS, Refusal, exit_code
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
-from tests.support.processes import Cli, CliResult, make_cli_runner, make_small_cluster, wait_until
+from pinfold.system.clock import monotonic
+from tests.support.processes import (
+    PINFOLD,
+    Cli,
+    CliResult,
+    make_cli_runner,
+    make_small_cluster,
+    wait_until,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 MISSING_GROUP = "0" * 32
@@ -88,6 +97,7 @@ def cli_without_cluster(
         ),
     ],
 )
+@pytest.mark.processes
 def test_usage_error_is_one_line_with_exit_code_2(
     cli_without_cluster: Cli, arguments: tuple[str, ...], expected: str
 ) -> None:
@@ -98,6 +108,7 @@ def test_usage_error_is_one_line_with_exit_code_2(
     assert result.err.count("\n") == 1
 
 
+@pytest.mark.processes
 def test_json_flag_prints_errors_as_objects(cli_without_cluster: Cli) -> None:
     result = cli_without_cluster(
         "ls", "--json", "--endpoints", "tcp://127.0.0.1:1", "--timeout", "300ms", code=4
@@ -116,6 +127,7 @@ def test_json_flag_prints_errors_as_objects(cli_without_cluster: Cli) -> None:
     )
 
 
+@pytest.mark.processes
 def test_global_options_work_before_or_after_the_command(cli_without_cluster: Cli) -> None:
     before = cli_without_cluster("--json", "--timeout", "7s", "config", "show", "--origin").data
     after = cli_without_cluster("config", "show", "--origin", "--json", "--timeout", "7s").data
@@ -123,6 +135,7 @@ def test_global_options_work_before_or_after_the_command(cli_without_cluster: Cl
     assert {"key": "client.timeout", "value": "7s", "origin": "--timeout"} in after
 
 
+@pytest.mark.processes
 def test_config_show_output_loads_as_a_config_file(
     cli_without_cluster: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +150,7 @@ def test_config_show_output_loads_as_a_config_file(
     assert {"key": "directory.eviction", "value": "lfu"} in again
 
 
+@pytest.mark.processes
 def test_doctor_reports_findings_and_exits_1_on_failure(cli_without_cluster: Cli) -> None:
     found = {
         line["what"]: line for line in cli_without_cluster("doctor", "--json").data["findings"]
@@ -163,6 +177,7 @@ def test_doctor_reports_findings_and_exits_1_on_failure(cli_without_cluster: Cli
     assert "fail  config" in cli_without_cluster("doctor", "--set", "node.dram=much", code=1).out
 
 
+@pytest.mark.processes
 def test_help_and_version_work_without_a_cluster(cli_without_cluster: Cli) -> None:
     assert cli_without_cluster("--version").out.startswith("0.")
     shown = cli_without_cluster("--help").out
@@ -368,22 +383,20 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
 
     unfinished = wait_until(try_draining, "the directory responds in time")
     assert (unfinished.code, "n1 is still draining" in unfinished.err) == (1, True)
-    release = [
-        sys.executable,
-        "-m",
-        "pinfold",
-        "--config",
-        str(cluster.config_file),
-        "unpin",
-        "--all",
-        "--session",
-        "stays",
-    ]
-    with subprocess.Popen(
-        ["sh", "-c", 'sleep 3; exec "$@"', "sh", *release], stdout=subprocess.DEVNULL
-    ):
-        # The timeout applies to each call, not to the whole wait.
-        drained = cli("drain", "n1", "--wait", "--set", "client.timeout=2s", "--json")
+    timeout_s = 2
+
+    def release_after_the_timeout() -> None:
+        released_s = monotonic() + timeout_s * 1.25
+        wait_until(lambda: monotonic() > released_s, "one call's timeout has passed")
+        command = [PINFOLD, f"--config={cluster.config_file}", "unpin", "--all", "--session=stays"]
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+
+    with ThreadPoolExecutor(1) as pool:
+        released = pool.submit(release_after_the_timeout)
+        # The timeout applies to each call, not to the whole wait. `attempt` allows for stalls.
+        timeouts = f"--set=client.timeout={timeout_s}s", "--set=client.attempt=1s"
+        drained = cli("drain", "n1", "--wait", *timeouts, "--json")
+        released.result()
     assert drained.data["outcome"] == "drained"
     nodes = {line["node"]: line for line in cli("status", "--json").data["nodes"]}
     assert nodes["n1"]["draining"]
@@ -439,14 +452,14 @@ def test_cli_pin_without_a_session_lasts_until_ctrl_c(
         "pin",
         group,
         "--lease",
-        "3s",
+        "2s",
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline().startswith("h")
         wait_until(
             lambda: any(
-                f":{holder.pid}" in line["owner"] and line["oldest_ms"] > 4_000
+                f":{holder.pid}" in line["owner"] and line["oldest_ms"] > 2_700
                 for line in cli("status", "--json").data["holders"]
             ),
             "the pin has outlived its first lease",

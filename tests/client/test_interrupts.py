@@ -17,7 +17,10 @@ from pinfold.loops.client.future import CallFuture
 from tests.support.processes import make_default_cluster, wait_until
 
 # Python drops an interrupt that arrives in a finalizer.
-pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
 DATA = os.urandom(2**16)
 NUMBERS = count()
 

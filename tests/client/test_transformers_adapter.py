@@ -297,6 +297,7 @@ def test_invalid_prefix_cache_arguments_are_refused(cache):
             make_prefix_cache(model, target, **options)
 
 
+@pytest.mark.processes
 def test_loaded_prompt_hits_while_the_directory_is_down():
     with (
         LocalCluster(ClusterOptions(("n1",), stores=())) as cluster,

@@ -65,6 +65,7 @@ def test_size_is_shown_once_its_cache_is_warm_and_a_common_root_does_not_bias_th
     assert estimate(curve) == pytest.approx({"0.5": 0.01, "1": 0.01}, abs=0.03)
 
 
+@pytest.mark.processes
 def test_status_and_metrics_follow_live_traffic_in_runs_and_shards(capfd):
     rng = random.Random(1)
     values = {"node.dram": "1MiB", "node.ssd": "0"}

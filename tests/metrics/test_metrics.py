@@ -247,7 +247,7 @@ def test_reads_and_writes_increase_their_metrics(cluster: LocalCluster, cache: C
     cache.put_cache(first, [bytes(4_096)])
     expect_metrics_to_increase(
         cluster,
-        lambda: expect_refusal(lambda: cache.put_cache(second, [b"x"], timeout_ms=500)),
+        lambda: expect_refusal(lambda: cache.put_cache(second, [b"x"], timeout_ms=1_000)),
         "tenant_throttled_total",
     )
 
@@ -377,7 +377,7 @@ def test_holds_moves_and_evictions_increase_their_metrics(
     expect_metrics_to_increase(
         cluster,
         lambda: expect_refusal(
-            lambda: cache.put_cache(tight[1], [bytes(4_096)] * 2, timeout_ms=500)
+            lambda: cache.put_cache(tight[1], [bytes(4_096)] * 2, timeout_ms=1_000)
         ),
         "room_in_vain_total",
     )

@@ -22,6 +22,8 @@ from pinfold.processes.probe import find_free_port
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
 from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster, wait_until
 
+pytestmark = pytest.mark.processes
+
 
 def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     """Sessions and node registrations are dropped, and revisions and incarnations move ahead."""

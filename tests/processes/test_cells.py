@@ -20,11 +20,20 @@ from pinfold.engines.chunks import Chunks
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.settings.cells import parse_cell_endpoints
-from tests.support.processes import PINFOLD, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import (
+    PINFOLD,
+    SHORT_INTERVALS,
+    make_cli_runner,
+    make_small_cluster,
+    wait_until,
+)
+
+pytestmark = pytest.mark.processes
 
 NUMBERS = count()
 OPTIONS = ClusterOptions(
-    nodes=("n1",), values={"node.dram": "64MiB", "node.ssd": "0", "directory.node_lease": "15s"}
+    nodes=("n1",),
+    values=SHORT_INTERVALS | {"node.dram": "64MiB", "node.ssd": "0", "directory.node_lease": "15s"},
 )
 
 

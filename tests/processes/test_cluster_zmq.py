@@ -4,15 +4,14 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 import zmq
 
-from pinfold import processes
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.client import Connection, connect
 from pinfold.client.loop import CallFailed
@@ -24,6 +23,7 @@ from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import ConfigError
+from pinfold.testing import ChaosCluster
 from pinfold.transport.codec import encode_message
 from tests.support.processes import (
     FAST,
@@ -228,28 +228,10 @@ def test_second_node_with_a_taken_name_exits(tmp_path: Path) -> None:
             assert store.load()["nodes"]
 
 
-SLOW_FSYNC_SCRIPT = """import os, time
-from pathlib import Path
-sync, slow = os.fsync, Path(__file__).with_name("slow")
-os.fsync = lambda file: (time.sleep(60 * slow.exists()), sync(file))
-"""
-
-
-def test_first_sigterm_flushes_to_ssd_and_second_exits_now(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "sitecustomize.py").write_text(SLOW_FSYNC_SCRIPT)
-    make_environment = processes.cluster._make_child_environment
-    monkeypatch.setattr(
-        processes.cluster,
-        "_make_child_environment",
-        lambda: (
-            make_environment()
-            | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{make_environment()['PYTHONPATH']}"}
-        ),
-    )
+def test_first_sigterm_flushes_to_ssd_and_second_exits_now() -> None:
+    options = ClusterOptions(("n1",), values=FAST | {"node.stop_limit": "30s"})
     with (
-        make_small_cluster("n1", node__stop_limit="30s") as cluster,
+        ChaosCluster(options, shared_memory=True) as cluster,
         connect(cluster.endpoint, timeout_ms=15_000) as cache,
     ):
         for name in "abcd":
@@ -258,7 +240,7 @@ def test_first_sigterm_flushes_to_ssd_and_second_exits_now(
         cluster.restart("n1")
         assert [read_and_verify(cache, name)[0] for name in "abcd"] == [Tier.SSD] * 4
         put_group(cache, "e", tier=Tier.DRAM)
-        (tmp_path / "slow").touch()
+        cluster.hang_disk("n1")
         process = cluster.nodes["n1"].process
         assert process is not None
         process.send_signal(signal.SIGTERM)
@@ -484,9 +466,10 @@ def test_failed_cluster_start_reports_the_cause_and_cleans_up(tmp_path: Path) ->
         LocalCluster(ClusterOptions(values={"node.dram": "much"}))
 
 
-def test_status_probe_of_a_closed_port_times_out() -> None:
-    started = time.monotonic()
+def test_status_probe_of_a_closed_port_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    virtual_ms = count(0, 10)
+    monkeypatch.setattr(probe, "monotonic_ms", virtual_ms.__next__)
     with pytest.raises(probe.NoAnswer) as caught:
         probe.fetch_status(f"tcp://127.0.0.1:{find_free_port()}", 300)
     assert caught.value.exit_code == 4
-    assert time.monotonic() - started < 5
+    assert 300 <= next(virtual_ms) <= 400

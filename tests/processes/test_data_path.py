@@ -20,6 +20,8 @@ from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE, read_counters
 from tests.support.zmq_harness import WAIT_S, poll_until
 
+pytestmark = pytest.mark.processes
+
 
 def make_key(name):
     return pinfold.Key("team", "model", "1", pinfold.Layout(), str(name), 1)

@@ -68,6 +68,7 @@ def test_every_command_that_adds_a_tenant_warns(tmp_path, cli):
     assert not cli("keys", "new", site, "--role", "client:chat", "--name", "chat2").err
 
 
+@pytest.mark.processes
 def test_mapped_memory_never_holds_another_tenants_bytes(tmp_path, cli):
     (tmp_path / "cold/c1").mkdir(parents=True)
     flags = f"--endpoints 127.0.0.1:{find_free_port()} --tenants chat --dram 32MiB --ssd 64MiB"
@@ -137,6 +138,7 @@ def test_mapped_memory_never_holds_another_tenants_bytes(tmp_path, cli):
         (True, {"keys.plain": "true"}, "use shared memory", "plain TCP socket, because keys.plain"),
     ],
 )
+@pytest.mark.processes
 def test_log_names_the_data_path_and_its_reason(keys, values, local, remote, monkeypatch, caplog):
     caplog.set_level(logging.INFO)
     with LocalCluster(ClusterOptions(nodes=("n1",), keys=keys, values=FAST | values)) as cluster:

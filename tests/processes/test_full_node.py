@@ -5,6 +5,8 @@ import pytest
 import pinfold
 from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
 
+pytestmark = pytest.mark.processes
+
 
 def make_key(name):
     return pinfold.Key("t", "m", "r", pinfold.Layout(), str(name), 1)

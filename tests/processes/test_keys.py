@@ -1,6 +1,5 @@
 """Access keys on a real cluster: forbidden operations are promptly refused, counted and logged."""
 
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -28,9 +27,12 @@ from pinfold.settings.keys import (
     write_allowlist,
 )
 from pinfold.settings.sources import load
+from pinfold.system.clock import monotonic
 from pinfold.transport.keys import public_key_of, strip_public_key
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import FAST, Cli, make_cli_runner, wait_until
+
+pytestmark = pytest.mark.processes
 
 BLOCK = bytes(range(256)) * 16
 PROMPT_S = 10.0
@@ -80,11 +82,11 @@ def make_cache_key(tenant: str, prefix: str = "p") -> pinfold.Key:
 
 def expect_refusal(call: Callable[[], Any], reason: str) -> CallFailed:
     """Assert that `call` is promptly refused with `reason`, and return the error."""
-    started = time.monotonic()
+    started = monotonic()
     with pytest.raises(CallFailed) as failed:
         call()
     assert failed.value.refusal.reason == reason, failed.value
-    assert time.monotonic() - started < PROMPT_S
+    assert monotonic() - started < PROMPT_S
     return failed.value
 
 
@@ -264,20 +266,20 @@ def test_revoked_key_is_refused_on_open_connections(
             allowlist,
             {key: role for key, role in read_allowlist(allowlist).items() if key != public},
         )
-        revoked_at = time.monotonic()
+        revoked_at = monotonic()
         assert (
             wait_until(lambda: refusal_reason(cache.status), "the directory refuses") == "Forbidden"
         )
         assert wait_until(
             lambda: refusal_reason(lambda: cache.read(route)), "the node refuses"
         ) in ("Forbidden", "Unreachable")
-        assert time.monotonic() - revoked_at < PROMPT_S
+        assert monotonic() - revoked_at < PROMPT_S
         wait_until(
             lambda: "its key has been revoked" in secured_cluster.read_member_log("n1"),
             "the node logs the revocation",
         )
         for _ in range(20):  # enough failures to open the circuit breaker
-            assert refusal_reason(lambda: cache.status(timeout_ms=100)) == "Forbidden"
+            assert refusal_reason(cache.status) == "Forbidden"
         assert "the network" not in caplog.text
     assert secured_cluster.is_group_intact(), "the tenant's other key still works"
 

@@ -3,9 +3,13 @@
 import ctypes
 import os
 
+import pytest
+
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.processes import FAST, wait_until
+
+pytestmark = pytest.mark.processes
 
 SIZE = 2**20
 KEYS = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(3)]

@@ -79,6 +79,7 @@ def test_restore_keeps_the_symlink_and_the_file_owner(data_dir, capfd):
         assert store.term > restoration.revision_upper_bound_for_time(1)
 
 
+@pytest.mark.processes
 def test_restore_works_on_a_mount_point(data_dir):
     if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
         pytest.skip("user namespaces are unavailable")
@@ -215,6 +216,9 @@ def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
         "directory.store": "memory",
         "directory.grace": "0",
         "directory.node_lease": LONG_LEASE,
+        "node.heartbeat": "200ms",
+        # If n2 has not freed its copy by the restart, the purge waits for its next inventory.
+        "node.inventory": "1s",
     }
 
     def is_purge_waiting_only_for_n1():
@@ -222,7 +226,7 @@ def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
         purge = ("evict", "--tenant", "other", "--timeout", "1s")
         result = make_cli_runner(capfd)("--endpoints", cluster.endpoint, *purge, code=None)
         assert result.code != 0, "the purge must not complete while n1 is paused"
-        return result.code == 1 and "waits for an inventory from n1" in result.err
+        return result.code == 1 and result.err.endswith("waits for an inventory from n1\n")
 
     with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
         with pinfold.connect(cluster.endpoint) as cache:

@@ -90,6 +90,7 @@ def test_guide_store_passes_the_guide_test(cli, tmp_path, monkeypatch):
     suite.crash(suite.new()).close()
 
 
+@pytest.mark.processes
 def test_custom_store_survives_restart_backup_and_restore(cli):
     Path("pinfold.toml").write_text(read_guide_file("pinfold.toml") + TIER_SETTINGS)
     config = ("--config", "data/pinfold.toml")

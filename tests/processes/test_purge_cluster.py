@@ -13,9 +13,12 @@ from tests.support.processes import (
     SHORT_LEASE,
     make_cli_runner,
     make_small_cluster,
+    poll_purge,
     retry_until_served,
     wait_until,
 )
+
+pytestmark = pytest.mark.processes
 
 BLOCK = b"k" * 5_000
 
@@ -80,7 +83,7 @@ def test_purge_deletes_every_group_created_before_it(
             cluster.kill("directory")
             cluster.restart("directory")
             retry_until_served(cache.status, "the directory responds again")
-        assert cache.await_purged(purge, timeout_ms=3_000).outcome == "timeout", "n2 is down"
+        assert poll_purge(cache, purge) == "timeout", "n2 is down"
         cluster.restart("n2")
         wait_until(lambda: cache.await_purged(purge).outcome == "purged", "the purge completes")
         old = [make_key(number) for number in (*range(20), *written[:before])]

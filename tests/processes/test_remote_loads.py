@@ -21,6 +21,8 @@ from pinfold.transport.buffers import BUFFER_POOL, buffer_address
 from tests.support.processes import wait_until
 from tests.support.slabs import flip_bit_in_memory, read_slab
 
+pytestmark = pytest.mark.processes
+
 NUMBERS = count()
 
 

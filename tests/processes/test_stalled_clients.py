@@ -10,7 +10,7 @@ from pinfold.settings import keys
 from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.transport.base import MIB
 from tests.support import stalling_client
-from tests.support.processes import LONG_LEASE
+from tests.support.processes import LONG_LEASE, poll_purge
 from tests.support.slabs import read_slab
 from tests.support.stalling_client import FILLER, READ_BYTES, STORED, WRITE_BYTES, WRITTEN, make_key
 from tests.support.streams import DirectWriteCluster
@@ -90,7 +90,7 @@ def test_writer_stalls_beyond_its_deadline_and_a_purge(cluster, cache, path, end
     purge = cache.purge("a", name).purge
     added = overfill(cache)
     if path == "local":  # the writer can still reach its slots
-        assert cache.await_purged(purge, timeout_ms=1_000).outcome == "timeout"
+        assert poll_purge(cache, purge) == "timeout"
     else:
         assert cache.await_purged(purge).outcome == "purged"
     if end == "resume":

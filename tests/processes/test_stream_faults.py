@@ -34,10 +34,15 @@ from tests.support.streams import (
     connect,
     find_address,
     make_key,
+    make_reservation_wait,
     open_stream,
     read_metric,
     start_cluster,
 )
+
+pytestmark = pytest.mark.processes
+
+SHORT_HANDSHAKE = {"pinfold.loops.node.stream_threads:HANDSHAKE_S": 1}
 
 sends_bad_input = pytest.mark.server_warns("refused a message", "storage I/O failed")
 
@@ -104,7 +109,8 @@ def test_streams_resume_after_a_fault(cluster, middlebox):
         wait_until(lambda: cache.get_cache(key) and cache._loop.machine.state.streamed, "resumed")
 
 
-def test_request_that_waits_at_the_node_gets_keepalives(cluster, stack):
+def test_request_that_waits_at_the_node_gets_keepalives(stack):
+    cluster = start_cluster(stack, node_constants=make_reservation_wait(50))
     cache = stack.enter_context(connect(cluster))
     stream = stack.enter_context(open_stream(find_address(cluster, cache)))
     for _ in range(2):  # these take all buffers for writes until they time out
@@ -148,7 +154,8 @@ def test_relay_from_a_unix_socket_to_tcp_fails_the_handshake(cluster, stack):
 
 
 @sends_bad_input
-def test_truncated_and_trickling_requests_are_refused(cluster, stack):
+def test_truncated_and_trickling_requests_are_refused(stack):
+    cluster = start_cluster(stack, node_constants=SHORT_HANDSHAKE)
     address = find_address(cluster, stack.enter_context(connect(cluster)))
     truncated, trickling = [stack.enter_context(open_stream(address)) for _ in range(2)]
     for stream in (truncated, trickling):
@@ -163,7 +170,8 @@ def test_truncated_and_trickling_requests_are_refused(cluster, stack):
 
 
 @sends_bad_input
-def test_idle_stream_never_wakes_its_thread(cluster, stack):
+def test_idle_stream_never_wakes_its_thread(stack):
+    cluster = start_cluster(stack)
     address = find_address(cluster, stack.enter_context(connect(cluster)))
     tasks = Path(f"/proc/{cluster.nodes['n1'].pid}/task")
     before = set(tasks.iterdir())

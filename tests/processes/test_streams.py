@@ -21,7 +21,7 @@ from pinfold.system import gil
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Done, Handshake, Response, connect_stream
-from tests.support.processes import wait_until
+from tests.support.processes import poll_purge, wait_until
 from tests.support.slabs import read_slab
 from tests.support.streams import (
     WAIT_FOR_STALLED_WRITERS,
@@ -34,6 +34,11 @@ from tests.support.streams import (
     read_metric,
     start_cluster,
 )
+
+pytestmark = pytest.mark.processes
+
+SHORT_WRITE_MS = 1_000
+"""The timeout of a write that is to expire."""
 
 both_paths = pytest.mark.parametrize("is_remote", [False, True], ids=["same host", "encrypted"])
 
@@ -136,8 +141,13 @@ def test_only_a_run_with_one_copy_skips_the_hash_and_every_use_verifies(stack):
         with pytest.raises(pinfold.CallFailed, match="Corrupt"):
             reader.get_cache(key)
 
-    def demote(_):
-        cache.put_many([(make_key(), [bytes(8 * MIB)]) for _ in range(12)], node="n1")
+    def demote(key):
+        def has_left_memory_after_a_put():
+            cache.put_cache(make_key(), [bytes(8 * MIB)], node="n1")
+            routes = cache.locate([key], touch=False).routes
+            return all(route.tier != pinfold.Tier.DRAM for route in routes)
+
+        wait_until(has_left_memory_after_a_put, "the copy is demoted or dropped")
 
     for use in (
         lambda key: read(cache, key),
@@ -155,7 +165,7 @@ def test_late_direct_writer_reaches_only_its_own_slots_and_delays_the_purge(clus
     key = make_key(model="late")
     late = b"too-late" * MIB
     with connect(cluster) as cache, connect(cluster, "admin") as admin:
-        with begin_write(cluster, cache, key, late, 500) as (stream, grant):
+        with begin_write(cluster, cache, key, late, SHORT_WRITE_MS) as (stream, grant):
             wait_until(lambda: read_metric(cluster, "stalled_write_bytes") == len(late), "failed")
             purge = admin.purge("a", "late").purge
             others = [make_key() for _ in range(20)]
@@ -168,7 +178,7 @@ def test_late_direct_writer_reaches_only_its_own_slots_and_delays_the_purge(clus
                 b"n" * 4 * MIB
             ] * len(cached)
             assert len(cached) >= 10
-            assert admin.await_purged(purge, timeout_ms=1_500).outcome == "timeout"
+            assert poll_purge(admin, purge) == "timeout"
             assert b"too-late" in read_slab(cluster)
         assert admin.await_purged(purge).outcome == "purged"
     assert b"too-late" not in read_slab(cluster)
@@ -182,7 +192,7 @@ def test_stalled_writer_shelters_no_purged_bytes(stack):
     cache.put_cache(old, [b"purge-me" * MIB])
     cache.evict_cache(old)
     cache.await_gone(old)
-    with begin_write(cluster, cache, make_key(), bytes(8 * MIB), 3_000) as (_, grant):
+    with begin_write(cluster, cache, make_key(), bytes(8 * MIB), 2 * SHORT_WRITE_MS) as (_, grant):
         assert b"purge-me" in read_slab(cluster)[slice(*grant.ranges[0])]
         assert cache.await_purged(cache.purge("a", "old").purge).outcome == "purged"
         assert b"purge-me" not in read_slab(cluster)
@@ -200,7 +210,7 @@ def test_deadline_cuts_a_remote_writer_off_and_frees_its_slots(cluster):
     key = make_key()
     with (
         connect(cluster, is_remote=True) as cache,
-        begin_write(cluster, cache, key, bytes(8 * MIB), 500) as (stream, _),
+        begin_write(cluster, cache, key, bytes(8 * MIB), SHORT_WRITE_MS) as (stream, _),
     ):
         stream.send([bytes(MIB)])
         assert cache.await_gone(key, timeout_ms=10_000).outcome == "gone"
@@ -211,7 +221,7 @@ def test_deadline_cuts_a_remote_writer_off_and_frees_its_slots(cluster):
 def test_forked_child_does_not_keep_a_writers_slots(cluster, stack):
     cache = stack.enter_context(connect(cluster))
     key = make_key()
-    with begin_write(cluster, cache, key, bytes(MIB), 500):
+    with begin_write(cluster, cache, key, bytes(MIB), SHORT_WRITE_MS):
         if not (child := os.fork()):
             signal.pause()
         stack.callback(os.waitpid, child, 0)
@@ -276,7 +286,7 @@ def test_encrypting_node_takes_no_plain_messages_on_its_stream_port(cluster):
 
 
 def test_streams_are_bounded_and_idle_ones_give_way(stack):
-    cluster = start_cluster(stack, node_setup=WAIT_FOR_STALLED_WRITERS)
+    cluster = start_cluster(stack, node_constants=WAIT_FOR_STALLED_WRITERS)
     cache = stack.enter_context(connect(cluster))
     block = os.urandom(MIB)
     idle = stack.enter_context(open_stream(find_address(cluster, cache)))

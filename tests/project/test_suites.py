@@ -2,10 +2,12 @@
 
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
+from tests.real_time import TESTS_BY_REASON
 from tests.suites import EXTENDED_TESTS, PRODUCT_EXCEPTIONS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,7 +28,9 @@ def collect_test_ids(*arguments: str) -> list[str]:
     return sorted(line for line in output.splitlines() if "::" in line)
 
 
-@pytest.mark.parametrize("entry", [*EXTENDED_TESTS, *PRODUCT_EXCEPTIONS])
+@pytest.mark.parametrize(
+    "entry", [*EXTENDED_TESTS, *PRODUCT_EXCEPTIONS, *chain(*TESTS_BY_REASON.values())]
+)
 def test_suite_entry_exists(entry: str) -> None:
     path, _, function = entry.partition("::")
     assert (ROOT / path).exists()

@@ -16,20 +16,30 @@ from attrs import define
 
 from pinfold import CallFailed
 from pinfold.cli import main
+from pinfold.core.client.calls import Ask
+from pinfold.core.commands import Await
 from pinfold.core.errors import Retry
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.system.clock import monotonic
 
 PINFOLD = Path(sys.executable).with_name("pinfold")
 """The path of the `pinfold` executable."""
 
 WAIT_S = 20.0
-"""The default timeout. Only a failing test waits this long."""
+"""The default timeout, on pinfold's clock. Only a failing test waits this long."""
 
 LONG_LEASE = "60s"
 """A node lease that does not expire during a test, even on a loaded host."""
 
 SHORT_LEASE = "2s"
 """A node lease for tests that wait for its expiry, as does the restart of a killed node."""
+
+SHORT_INTERVALS = {
+    "node.heartbeat": "200ms",
+    "directory.repair": "200ms",
+    "directory.grace": "100ms",
+}
+"""Settings with which background work keeps its usual pace on the slow clock."""
 
 FAST = {
     "blocks.bytes": "4KiB",
@@ -90,12 +100,12 @@ def make_cli_runner(capfd: pytest.CaptureFixture[str], leading_args: Sequence[st
 
 def wait_until(condition: Callable[[], Any], description: str, wait_s: float = WAIT_S) -> Any:
     """Poll `condition` until it returns a truthy value, and return that value."""
-    deadline = time.monotonic() + wait_s
+    deadline = monotonic() + wait_s
     while True:
         value = condition()
         if value:
             return value
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
+        assert monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
 
 
@@ -114,6 +124,15 @@ def retry_until_served(call: Callable[[], Any], description: str) -> Any:
             return None
 
     return wait_until(try_call, description)
+
+
+def poll_purge(cache, purge):
+    """Return a purge's outcome after a second, which is "timeout" if it has not completed.
+
+    A short `await_purged` would fail if the response itself were late.
+    """
+    query = Await("", "", "purged", node=purge, timeout_ms=1_000)
+    return cache.run(Ask(query)).value.outcome
 
 
 def suspend(process):

@@ -10,7 +10,6 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
-from time import monotonic
 
 from attrs import evolve
 
@@ -20,10 +19,12 @@ from pinfold.core.client.calls import BeginGroup
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Read, Write
+from pinfold.system.clock import monotonic
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.channel import LARGE_FRAME_BYTES
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.streams import Batch, Done, Grant, Response, connect_stream
+from tests.support.launcher.slow_clock import SLOWDOWN
 from tests.support.processes import wait_until
 from tests.support.streams import connect, find_address, read_metric
 
@@ -97,7 +98,7 @@ def converse(rng, stream, offer, batch):
     setattr(stream, layer, send_damaged)
     stream.frame_bytes_max = LARGE_FRAME_BYTES
     stream.authenticate_to_node(offer if rng.random() < 0.7 else evolve(offer, ticket_2=b""))
-    stream.deadline_s = monotonic() + 0.2
+    stream.deadline_s = monotonic() + 0.2 / SLOWDOWN
     stream.send_message(batch)
     unanswered = len(batch.reads)
     while unanswered > 0:

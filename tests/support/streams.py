@@ -1,9 +1,10 @@
 """Streams to a real node that a test drives step by step, or whose bytes it changes in transit."""
 
 import socket
-import sys
 from contextlib import closing, contextmanager, suppress
 from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Thread
 
 import pinfold
@@ -18,28 +19,27 @@ from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, connect_stream
-from tests.support.processes import LONG_LEASE, read_counters
+from tests.support.launcher import constants
+from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters
 
 NUMBERS = count()
-WAIT_FOR_RESERVATIONS = """
-from pinfold.loops.node.flow_control import SLOT_WAIT_MS
-SLOT_WAIT_MS["copy_known"] = 5_000
-"""
-WAIT_FOR_STALLED_WRITERS = """
-from pinfold.loops.node import stream_threads as threads
-threads.STALL_S = 600
-"""
+WAIT_FOR_STALLED_WRITERS = {"pinfold.loops.node.stream_threads:STALL_S": 600}
+
+
+def make_reservation_wait(wait_ms):
+    """Return the constant for how long a write waits, under the path that all releases know."""
+    return {"pinfold.loops.flow_control:SLOT_WAIT_MS": {"copy_known": wait_ms}}
 
 
 class DirectWriteCluster(LocalCluster):
     """Its nodes wait for a write's reservation even on a loaded host, instead of using a buffer."""
 
-    node_setup = WAIT_FOR_RESERVATIONS
+    node_constants = make_reservation_wait(5_000)
 
     def _build_base_command(self, member):
         if member.name not in self.nodes:
             return super()._build_base_command(member)
-        return [sys.executable, "-P", "-c", f"{self.node_setup}import pinfold.__main__"]
+        return constants.build_command(self.node_constants)
 
 
 def make_key(blocks=1, model="m", tenant="a"):
@@ -52,16 +52,20 @@ def read_metric(cluster, name, *labels):
     return counters[dict(metric.list_series(counters))[labels]]
 
 
-def start_cluster(stack, nodes=("n1",), ssd="0", node_setup=""):
+def start_cluster(stack, nodes=("n1",), ssd="0", node_constants=None):
     values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
     values |= {"directory.node_lease": LONG_LEASE, "directory.write": "10m"}
-    options = ClusterOptions(nodes, values=values, keys=True, stores=())
-    started = DirectWriteCluster(options)
-    started.node_setup += node_setup
-    stack.enter_context(started)
+    # A running server may refuse a key until it has read the allowlist again.
+    keys_folder = Path(stack.enter_context(TemporaryDirectory())) / "keys"
+    keys.make_cluster_keys(keys_folder, nodes)
     for role in ("client:a", "client:b"):
-        keys.make_key(started.keys_folder, role)
-    return started
+        keys.make_key(keys_folder, role)
+    options = ClusterOptions(
+        nodes, values=SHORT_INTERVALS | values, keys=True, stores=(), keys_folder=keys_folder
+    )
+    started = DirectWriteCluster(options)
+    started.node_constants = started.node_constants | (node_constants or {})
+    return stack.enter_context(started)
 
 
 def connect(cluster, role="client:a", *, is_remote=False, **config):

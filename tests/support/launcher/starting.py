@@ -1,0 +1,125 @@
+"""Turns each start of the `pinfold` command through `subprocess` into a fork on the slow clock.
+
+As a program, this is the fork server. Its children do the same for their own, as in `pinfold up`.
+"""
+
+import inspect
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from tests.support.launcher import constants, fork_server, slow_clock
+from tests.support.launcher.stalls import Staller
+
+MODULE = "tests.support.launcher.starting"
+EXECUTE_CHILD = subprocess.Popen._execute_child
+PIPE_ENDS = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
+STANDARD_STREAMS = {0: "p2cread", 1: "c2pwrite", 2: "errwrite"}
+
+
+class Command(NamedTuple):
+    arguments: list
+    constants: dict
+    imports_from_folder: bool = False
+
+
+def parse_command(words):
+    """Return what a command line passes to `pinfold`, or None if it starts another program."""
+    match list(map(str, words)):
+        case [sys.executable, "-P", "-m", "pinfold", *arguments]:
+            return Command(arguments, {})
+        case [sys.executable, "-m", "pinfold", *arguments]:
+            return Command(arguments, {}, imports_from_folder=True)
+        case [sys.executable, "-P", constants.__file__, values, *arguments]:
+            return Command(arguments, json.loads(values))
+        case [program, *arguments] if Path(program) == Path(sys.executable).with_name("pinfold"):
+            return Command(arguments, {})
+    return None
+
+
+def list_import_folders(environment):
+    return [each for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
+
+
+class Launcher(ExitStack):
+    """Takes over the starts while `should_launch()` is true."""
+
+    def __init__(self, should_launch, *, stalls):
+        super().__init__()
+        self.staller = Staller() if stalls else None
+        self._should_launch = should_launch
+        self._servers = {}
+        self._processes = []
+        self.enter_context(patch.object(subprocess.Popen, "_execute_child", self._make_hook()))
+
+    def has_running_processes(self):
+        self._processes = [each for each in self._processes if each.returncode is None]
+        return bool(self._processes)
+
+    def _make_hook(self):
+        signature = inspect.signature(EXECUTE_CHILD)
+
+        def execute_child(process, *arguments):
+            options = signature.bind(process, *arguments).arguments
+            words = options["args"]
+            command = parse_command(words) if isinstance(words, list | tuple) else None
+            if command and self._should_launch():
+                self._launch(process, command, options)
+            else:
+                EXECUTE_CHILD(process, *arguments)
+
+        return execute_child
+
+    def _get_server(self, environment):
+        """A `sitecustomize`, such as a mutant's, must run before the imports of a server."""
+        hooks = tuple(
+            folder
+            for folder in list_import_folders(environment)
+            if Path(folder, "sitecustomize.py").exists()
+        )
+        if hooks not in self._servers:
+            self._servers[hooks] = fork_server.ForkServer(MODULE, hooks)
+            self.callback(self._servers[hooks].close)
+        return self._servers[hooks]
+
+    def _launch(self, process, command, options):
+        assert not options["preexec_fn"], "a forked process cannot run `preexec_fn`"
+        assert not options["start_new_session"], "a forked process cannot start a session"
+        environment = dict(os.environ if options["env"] is None else options["env"])
+        descriptors = {each: each for each in options["pass_fds"]}
+        for number, name in STANDARD_STREAMS.items():
+            descriptors[number] = number if options[name] == -1 else options[name]
+        process.pid = self._get_server(environment).fork(
+            {"command": command, "stalls": bool(self.staller)},
+            descriptors=descriptors,
+            environment=environment,
+            folder=os.path.abspath(options["cwd"] or "."),
+            leads_group=options["process_group"] == 0,
+        )
+        process._child_created = True
+        process._close_pipe_fds(*(options[name] for name in PIPE_ENDS))
+        self._processes.append(process)
+        if self.staller:
+            self.staller.add(process)
+
+
+def run_forked_command(job):
+    command = Command(*job["command"])
+    sys.argv = ["pinfold", *command.arguments]
+    sys.path[:0] = list_import_folders(os.environ)
+    if command.imports_from_folder:
+        sys.path.insert(0, os.getcwd())
+    slow_clock.start()
+    with Launcher(lambda: True, stalls=job["stalls"]) as launcher:
+        if launcher.staller and "up" in command.arguments:
+            launcher.enter_context(launcher.staller)
+        return constants.run(command.constants, command.arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(run_forked_command(fork_server.serve()))
