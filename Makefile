@@ -68,7 +68,7 @@ clean:
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ### Checking a change
-.PHONY: test test-extended format lint types check
+.PHONY: test test-extended test-stalled format lint types check
 
 # One worker runs a whole file, so that its fixtures are built once.
 PYTEST := $(BIN)/python -m pytest --numprocesses auto --dist loadfile --no-loadscope-reorder
@@ -83,6 +83,11 @@ test: $(STAMP)
 SLOW := --slow
 test-extended: $(STAMP)
 	$(PYTEST) --suite=extended $(SLOW) $(PYTEST_FLAGS)
+
+## Run the tests with real processes while their servers stall, as on a busy host
+# They mostly wait, so there are more workers than cores.
+test-stalled: $(STAMP)
+	$(PYTEST) --numprocesses 8 --stall --slow $(PYTEST_FLAGS)
 
 ## Format the code
 format: $(STAMP)

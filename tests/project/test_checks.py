@@ -5,10 +5,12 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.real_time import find_reason_for_real_time
 from tests.support.world_share import SHARES, select_share
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -72,7 +74,7 @@ def run_script(clone: Path, *command: str, failing: str = "^$") -> subprocess.Co
 
 def list_failed_steps(output: str) -> set[str]:
     summary = output.rpartition("== summary")[2]
-    return set(re.findall(r"^FAILED +\d+ s  (.+)", summary, re.MULTILINE))
+    return set(re.findall(r"^FAILED +\d+ s +\d+ CPU s  (.+)", summary, re.MULTILINE))
 
 
 def list_make_targets_called(clone: Path) -> list[str]:
@@ -95,6 +97,13 @@ def test_ci_runs_all_steps_and_reports_failures(clone: Path, failing: str, steps
     assert run.stdout.endswith("\n1 passed\n")
     required = {"demo", "test", "test-extended", "lint", "types", "swarm", "explore-share"}
     assert set(list_make_targets_called(clone)) >= required
+
+
+def test_step_reports_its_own_cpu_seconds(clone: Path) -> None:
+    busy = "import time\nwhile time.process_time() < 0.8: pass"
+    script = f'source .ci/steps.sh; step busy {sys.executable} -c "{busy}"; step idle true'
+    output = run_script(clone, "-c", script).stdout
+    assert re.findall(r"(\d+) CPU s  (\w+)", output) == [("1", "busy"), ("0", "idle")]
 
 
 def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
@@ -122,11 +131,11 @@ def run_release_check(clone: Path) -> set[str]:
 
 def test_edit_of_a_page_undoes_only_the_parts_that_read_it(clone: Path) -> None:
     every_part = run_release_check(clone)
-    assert len(every_part) == 13
+    assert len(every_part) == 14
     readers = {
         "specs/results.md": {"ci"},
-        "README.md": {"ci", "package", "long-tests", "engines"},
-        "docs/engines/vllm.md": {"ci", "long-tests", "engines", "cuda"},
+        "README.md": {"ci", "package", "long-tests", "stalls", "engines"},
+        "docs/engines/vllm.md": {"ci", "long-tests", "stalls", "engines", "cuda"},
         "tests/verify/fixed_seeds.txt": {"ci", "swarm", "new-seeds"},
         "specs/worlds/move.toml": every_part,
     }
@@ -147,6 +156,10 @@ def test_edit_during_the_check_fails_its_readers(clone: Path, file: str, failed:
 
 def list_entry_files(part: str) -> list[Path]:
     """Return the Python files with which a part of the release check starts."""
+    if part == "stalls":
+        tests = {str(file.relative_to(ROOT)): file for file in ROOT.glob("tests/**/test_*.py")}
+        files = [file for name, file in tests.items() if not find_reason_for_real_time(name)]
+        return [file for file in files if re.search("mark.processes|NEEDS_ETCD", file.read_text())]
     if part == "long-tests":
         tests = [file for file in ROOT.glob("tests/**/test_*.py") if "engines" not in file.parts]
         return [file for file in tests if re.search(r"mark\.(slow|nightly)\b", file.read_text())]
@@ -175,7 +188,7 @@ def list_named_pages(files: list[Path]) -> set[str]:
     return pages
 
 
-@pytest.mark.parametrize("part", [*ENTRY_FILES, "long-tests"])
+@pytest.mark.parametrize("part", [*ENTRY_FILES, "long-tests", "stalls"])
 def test_part_depends_on_the_pages_that_its_code_names(part: str) -> None:
     script = (ROOT / ".ci/release").read_text()
     table = dict(re.findall(r'^  \[(\S+)\]="(.*)"', script, re.MULTILINE))
