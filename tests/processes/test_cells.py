@@ -463,6 +463,7 @@ def read_hit_counts(cache, cell=None):
     "options", [{"home": "c1"}, {"home": "c2"}, {"route_by": "group"}, {"route_by": "model"}]
 )
 def test_hit_counts_are_those_of_the_client(fleet, client1, client2, options, pins):
+    options = options | {"attempt_ms": 5_000}  # a lookup that is sent again counts again
     chain = make_keys(20)
     put_groups(client2, chain[:3] + chain[8:12])
     put_groups(client1, chain[3:7] + chain[12:18])

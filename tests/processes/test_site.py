@@ -14,7 +14,7 @@ from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.processes.probe import find_free_port
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served
+from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served, wait_until
 
 pytestmark = NEEDS_ETCD
 
@@ -106,6 +106,8 @@ def test_client_keeps_its_pin_while_the_directory_key_is_rotated(tmp_path, capfd
         (tmp_path / "directory.key").unlink()
         cache.status()
         cli("site", str(tmp_path))
+        (cell,) = cache._loop.router.cells.values()
+        wait_until(lambda: len(cell.listed) == 2, "the client has read both keys")
         start("node", "--name", "n1")
         hold = cache.put_cache(key, [b"kv"], keep_pin=True).hold
         directory.terminate()

@@ -1,6 +1,7 @@
 """A site keeps other sites out of its stores, gives new cells its limits, and removes cells."""
 
 import os
+import re
 import shutil
 import subprocess
 from contextlib import ExitStack
@@ -189,7 +190,8 @@ def test_removed_cell_leaves_no_data(make_site, cli, etcd, on_etcd, tmp_path):
     assert all(find_bytes(tmp_path / folder, samples["b"]) for folder in ("cold", "one"))
     cli(*site.config, "remove-cell", "b")
     assert not find_bytes(tmp_path, samples["b"])
-    assert "b1" not in cli(*site.config, "keys", "list").out + cli("site", "one").out
+    listed = cli(*site.config, "keys", "list").out + cli("site", "one").out
+    assert not re.search(r"(?<![\w-])b1(?![\w-])", listed), "a random key may contain the name"
     client = etcd.client(f"/{tmp_path.name}/b/0")
     assert not SharedAllowlist(client).read()
     assert "stop the leader" in cli(*site.config, "remove-cell", "b", code=None).err
