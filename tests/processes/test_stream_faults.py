@@ -69,7 +69,8 @@ def middlebox(monkeypatch):
 @pytest.mark.parametrize("call", ["get", "put"])
 @pytest.mark.parametrize("fault", ["reset", "silence"])
 @pytest.mark.parametrize("step", ["handshake", "idle", "blocks"])
-def test_broken_stream_costs_one_retry(cluster, middlebox, caplog, step, fault, call):
+def test_calls_survive_a_broken_stream(cluster, middlebox, caplog, step, fault, call):
+    """tests/loops/test_broken_streams.py counts the retries, on virtual time."""
     block = os.urandom(128 * KIB)
     keys = [make_key() for _ in range(8)]
     with connect(cluster) as writer, connect(cluster, node_attempt_ms=2_000) as cache:
@@ -84,9 +85,10 @@ def test_broken_stream_costs_one_retry(cluster, middlebox, caplog, step, fault, 
             assert all(done.created for done in cache.put_many([(key, [block]) for key in keys]))
         else:
             assert [got.data[0] for got in cache.get_many(keys)] == [block] * 8
-        assert middlebox.broken == 1
+        assert middlebox.broken
         assert cluster.nodes["n1"].endpoint not in cache._loop.machine.state.breakers
-        assert f"at port {middlebox.listener.getsockname()[1]}" in caplog.text
+        port = middlebox.listener.getsockname()[1]
+        wait_until(lambda: f"at port {port}" in caplog.text, "the node has responded again")
         assert ("no response to" in caplog.text) == (fault == "silence")
 
 
