@@ -34,6 +34,9 @@ TESTS_BY_REASON = {
         "tests/processes/test_cluster_zmq.py::test_cluster_processes_exit_when_their_parent_is_killed",
         "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     ),
+    "They compare processes with different hash seeds, and a fork keeps its parent's.": (
+        "tests/verify",
+    ),
     "It counts a thread's wakeups, and a stall is one.": (
         "tests/processes/test_stream_faults.py::test_idle_stream_never_wakes_its_thread",
     ),

@@ -18,6 +18,7 @@ from tests.support.launcher.stalls import Staller
 
 MODULE = "tests.support.launcher.starting"
 EXECUTE_CHILD = subprocess.Popen._execute_child
+HASH_SEED = "PYTHONHASHSEED"
 PIPE_ENDS = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 STANDARD_STREAMS = {0: "p2cread", 1: "c2pwrite", 2: "errwrite"}
 
@@ -91,6 +92,7 @@ class Launcher(ExitStack):
         assert not options["preexec_fn"], "a forked process cannot run `preexec_fn`"
         assert not options["start_new_session"], "a forked process cannot start a session"
         environment = dict(os.environ if options["env"] is None else options["env"])
+        assert environment.get(HASH_SEED) == os.environ.get(HASH_SEED), "a fork keeps its hash seed"
         descriptors = {each: each for each in options["pass_fds"]}
         for number, name in STANDARD_STREAMS.items():
             descriptors[number] = number if options[name] == -1 else options[name]
