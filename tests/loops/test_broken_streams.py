@@ -1,6 +1,7 @@
 """What a broken stream costs a call, on virtual time."""
 
 import pytest
+from attrs import evolve
 
 import pinfold
 from pinfold.loops.streams.pool import CHECK_MS, PING_MS, PONGS_MAX
@@ -28,6 +29,8 @@ def test_broken_stream_costs_one_retry_without_a_stream(call):
             assert cache.get_cache(KEY).data[0] == b"kv"
         else:
             assert cache.put_cache(KEY, [b"kv"]).created
+        (route,) = cache.locate([KEY]).routes
+        cache.put_cache(evolve(KEY, prefix="next"), [b"kv"], node=route.node)
         counts = dict(cluster.counts.by_name)
         assert counts.pop("stream jobs") == 1
         (fault,) = counts
