@@ -57,7 +57,7 @@ class ForkServer:
                 process_group=0,
             )
 
-    def fork(self, job, *, descriptors, environment, folder, leads_group):
+    def fork(self, job, *, descriptors, environment, folder):
         """Return the ID of a new child, in which `serve` returns `job`.
 
         `descriptors` maps the child's file descriptors to this process's.
@@ -67,7 +67,6 @@ class ForkServer:
             "descriptors": list(descriptors),
             "environment": environment,
             "folder": folder,
-            "group": 0 if leads_group else os.getpgrp(),
         }
         with self._lock:
             adopt_orphans(True)
@@ -104,7 +103,6 @@ def serve():
             for descriptor in received:
                 os.close(descriptor)
             channel.send(b"%d" % pid)
-    os.setpgid(0, request["group"])
     move_descriptors(received, request["descriptors"])
     reopen_standard_streams()
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -117,8 +115,8 @@ def serve():
 def fork_orphan():
     """Fork twice, and return the grandchild's ID once its parent is gone, or 0 in it.
 
-    It leads a process group until then. An exit that orphans a group with a stalled member sends
-    SIGHUP to that group, which must not be the test's.
+    It leads a process group. In the test's group, a stalled process would die of SIGHUP whenever
+    an unrelated exit orphans that group.
     """
     ours, theirs = socket.socketpair()
     with ours, theirs:

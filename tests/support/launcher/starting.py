@@ -101,7 +101,6 @@ class Launcher(ExitStack):
             descriptors=descriptors,
             environment=environment,
             folder=os.path.abspath(options["cwd"] or "."),
-            leads_group=options["process_group"] == 0,
         )
         process._child_created = True
         process._close_pipe_fds(*(options[name] for name in PIPE_ENDS))
