@@ -209,7 +209,7 @@ def run_node_with_synthetic_groups(first, share):
     from pinfold.cli import main
     from pinfold.core.commands import Spec
     from pinfold.core.ids import CopyId, Tier, group_id
-    from pinfold.loops.node.loop import NodeLoop
+    from pinfold.loops.node import NodeLoop
 
     def recover_synthetic_groups(loop, ssd):
         ssd.scan(verify_bytes=False)

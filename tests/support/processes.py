@@ -20,7 +20,11 @@ from pinfold.core.client.calls import Ask
 from pinfold.core.commands import Await
 from pinfold.core.errors import Retry
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.system.clock import monotonic
+
+try:
+    from pinfold.system.clock import monotonic
+except ImportError:  # an earlier release runs this file
+    from time import monotonic
 
 PINFOLD = Path(sys.executable).with_name("pinfold")
 """The path of the `pinfold` executable."""
