@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.database import DirectoryBasedExampleDatabase
 
+from pinfold.processes import probe
 from pinfold.verify.mutants import MUTANTS, planted
 from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
 from tests.support.launcher.plugin import LauncherPlugin
@@ -72,6 +73,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(ServerWarnings(), "server_warnings")
     config.pluginmanager.register(LauncherPlugin(stalls=config.getoption("--stall")), "launcher")
+    if worker := getattr(config, "workerinput", None):
+        # Otherwise another worker may take the port of a server that is restarting.
+        number = int(worker["workerid"].removeprefix("gw"))
+        own_ports = probe.list_candidate_ports()[number :: worker["workercount"]]
+        probe.list_candidate_ports = lambda: own_ports
 
 
 def get_selected_suite(config: pytest.Config) -> str | None:

@@ -151,20 +151,26 @@ class NoPort(WorldError):
     """No free port was found."""
 
 
-def find_free_port() -> int:
-    """Return a loopback TCP port that is free now. Raises NoPort.
-
-    Another process may take the port before the caller binds it; the caller should then retry.
-    """
+def list_candidate_ports() -> range:
+    """Return ports that the kernel does not assign to outgoing connections, if it leaves enough."""
     high = PORT_HIGH
-    rng = random.SystemRandom()
     with suppress(OSError, ValueError, IndexError):
         ephemeral_low = int(
             Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0]
         )
         high = ephemeral_low - 1 if ephemeral_low > PORT_LOW + 1_000 else PORT_HIGH
+    return range(PORT_LOW, high + 1)
+
+
+def find_free_port() -> int:
+    """Return a loopback TCP port that is free now. Raises NoPort.
+
+    Another process may take the port before the caller binds it; the caller should then retry.
+    """
+    candidates = list_candidate_ports()
+    rng = random.SystemRandom()
     for _ in range(PORT_ATTEMPTS):
-        port = rng.randint(PORT_LOW, high)
+        port = rng.choice(candidates)
         if can_bind("127.0.0.1", port):
             return port
     raise NoPort("no free port on loopback")
