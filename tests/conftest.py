@@ -113,9 +113,12 @@ def pytest_runtest_setup(item):
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
-def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """Use one more worker than there are cores, because many tests wait for timeouts."""
-    return (yield) + ("PYTEST_XDIST_AUTO_NUM_WORKERS" not in os.environ)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int, int]:
+    """Use more workers than there are cores, because many tests wait for timeouts."""
+    cores = yield
+    if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
+        return cores
+    return cores + (2 if get_selected_suite(config) == EXTENDED else 1)
 
 
 def pytest_terminal_summary(terminalreporter, config):

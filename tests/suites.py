@@ -54,7 +54,14 @@ PRODUCT_EXCEPTIONS = (
 )
 """Files in the folders above that stay in the product suite."""
 
-FIRST_TESTS = ("tests/verify", "tests/workloads", "tests/project", "tests/model_based")
+FIRST_TESTS = (
+    "tests/compatibility",
+    "tests/model_based",
+    "tests/processes",
+    "tests/project",
+    "tests/verify",
+    "tests/workloads",
+)
 """The folders with the longest files. They start first, so that no worker finishes late."""
 
 
