@@ -291,7 +291,7 @@ def test_streams_are_bounded_and_idle_ones_give_way(stack):
     block = os.urandom(MIB)
     idle = stack.enter_context(open_stream(find_address(cluster, cache)))
     for _ in range(LIMITS.streams_max // CLIENT_STREAMS_MAX):
-        writer = stack.enter_context(connect(cluster, is_remote=True))
+        writer = stack.enter_context(connect(cluster, is_remote=True, node_attempt_ms=5_000))
         for _ in range(CLIENT_STREAMS_MAX):
             stack.enter_context(begin_write(cluster, writer, make_key(), b"x", 600_000))
         with pytest.raises(ConnectionError):  # one client cannot take them all

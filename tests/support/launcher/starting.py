@@ -47,6 +47,18 @@ def list_import_folders(environment):
     return [each for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
 
 
+def slow_down_timeouts(process):
+    """Count the timeout of a wait for `process` on the clock on which it runs."""
+    wait = process.wait
+    communicate = process.communicate
+
+    def to_real_time(timeout):
+        return timeout and timeout * slow_clock.SLOWDOWN
+
+    process.wait = lambda timeout=None: wait(to_real_time(timeout))
+    process.communicate = lambda input=None, timeout=None: communicate(input, to_real_time(timeout))
+
+
 class Launcher(ExitStack):
     """Takes over the starts while `should_launch()` is true."""
 
@@ -104,6 +116,7 @@ class Launcher(ExitStack):
         )
         process._child_created = True
         process._close_pipe_fds(*(options[name] for name in PIPE_ENDS))
+        slow_down_timeouts(process)
         self._processes.append(process)
         if self.staller:
             self.staller.add(process)
