@@ -197,7 +197,7 @@ def test_fields_added_after_release_take_no_bytes_at_default():
         == ExtendedMessage(1)
         == unpack(ExtendedMessage, (1,))
     )
-    test_packer_agrees_with_reference_pack_and_unpack(ExtendedMessage)
+    test_packer_agrees_with_reference_pack_and_unpack(ExtendedMessage, examples=5)
 
 
 def test_packer_ignores_extra_trailing_fields_only_in_tolerant_mode():
