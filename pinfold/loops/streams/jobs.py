@@ -207,7 +207,7 @@ class StreamJob(Job):
             done += grant.count
             _write_blocks(stream, [write.data for write in writes[granted]], grant.ranges)
             # Hand the writes back before `Done`, which lets the node respond. The response can
-            # overtake this thread, and the loop would cancel a job whose writes seem under way.
+            # overtake this thread, and the loop would cancel a job whose writes seem in flight.
             for write in writes[granted]:
                 write.data = ()
             self.answered += transfers[granted]
