@@ -25,7 +25,9 @@ def is_suspended(process):
 @pytest.mark.processes
 def test_only_the_monotonic_clock_is_slow():
     subprocess.check_output([PINFOLD, "--version"])
-    real_s, wall_s, slow_s = time.monotonic(), clock.wall_time(), clock.monotonic()
+    real_s = time.monotonic()
+    wall_s = clock.wall_time()
+    slow_s = clock.monotonic()
     wait_until(lambda: clock.monotonic() >= slow_s + 0.02, "the slow clock advances")
     assert min(time.monotonic() - real_s, clock.wall_time() - wall_s) >= 0.019 * SLOWDOWN
 
