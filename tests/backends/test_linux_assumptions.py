@@ -2,9 +2,7 @@
 
 import errno
 import os
-import re
 from contextlib import closing
-from pathlib import Path
 
 from pinfold.backends.tiers import files, slab
 from pinfold.backends.tiers.dram import DramTier
@@ -12,6 +10,7 @@ from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
 from tests.backends.test_slab import make_sample_copy_in_dram, map_slab, read_from_slab
+from tests.support.mappings import list_mappings
 
 
 def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
@@ -30,16 +29,11 @@ def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
 
 
 def test_slab_is_left_out_of_core_dumps():
-    def count_mappings():
-        pattern = r"(?s)/memfd:pinfold .*?VmFlags:([^\n]*)"
-        return sum(
-            " dd" in each for each in re.findall(pattern, Path("/proc/self/smaps").read_text())
-        )
-
-    before = count_mappings()
     with closing(DramTier(4)) as tier:
         reader = map_slab(tier)
-        assert (count_mappings() - before, reader.slots) == (2, 4)
+        mappings = list_mappings(os.fstat(tier.shared_fd).st_ino)
+        assert (len(mappings), reader.slots) == (2, 4)
+        assert all("dd" in mapping.flags for mapping in mappings)
 
 
 def read_with_stale_bytes(*ranges):

@@ -51,8 +51,8 @@ def connection_harness_fixture() -> Iterator[ConnectionHarness]:
     created.cache.close()
 
 
-def list_client_threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name == "pinfold-client"]
+def list_client_threads() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == "pinfold-client"}
 
 
 def wait_for_condition(done: Any, seconds: float = WAIT_S) -> None:
@@ -361,13 +361,13 @@ def test_with_block_closes_the_connection(harness: ConnectionHarness) -> None:
 
 
 def test_garbage_collected_connection_stops_its_thread() -> None:
-    before = len(list_client_threads())
+    before = list_client_threads()
     harness = ConnectionHarness()
     wire = harness.wire
-    assert len(list_client_threads()) == before + 1
+    assert len(list_client_threads() - before) == 1
     del harness
     gc.collect()
-    wait_for_condition(lambda: wire.closed and len(list_client_threads()) == before)
+    wait_for_condition(lambda: wire.closed and list_client_threads() <= before)
 
 
 def test_descriptor_exhaustion_suggests_ulimit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -406,7 +406,7 @@ def test_transport_creation_error_is_raised_by_connect() -> None:
     def fail_to_make_wire(identity: str) -> Any:
         raise WorldError(f"no wire for {identity[:7]}")
 
-    before = len(list_client_threads())
+    before = list_client_threads()
     with pytest.raises(WorldError, match="no wire for client/"):
         connect("tcp://nowhere:1", make_wire=fail_to_make_wire)
-    assert len(list_client_threads()) == before
+    assert list_client_threads() <= before

@@ -22,6 +22,7 @@ from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.zmq import ClientWire
+from tests.support.mappings import list_mappings
 from tests.support.processes import LONG_LEASE, wait_until
 
 pytestmark = pytest.mark.processes
@@ -227,9 +228,9 @@ def test_custom_transport_needs_only_the_released_methods(endpoints):
         assert list(cache.get_cache(key).data) == list(blocks)
 
 
-def count_mmaps_of_node_memory() -> int:
-    """Return how many mappings of node memory this process has."""
-    return Path("/proc/self/maps").read_text().count("memfd:pinfold")
+def list_mapped_node_memory() -> set[tuple[int, int]]:
+    """Return the address and inode of each mapping of node memory in this process."""
+    return {(each.start, each.inode) for each in list_mappings() if "memfd:pinfold" in each.path}
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -240,20 +241,21 @@ def test_close_unmaps_node_memory(endpoints: str) -> None:
     the same amount again.
     """
     key = make_key("mapped")
-    baseline = count_mmaps_of_node_memory()
+    baseline = list_mapped_node_memory()
     with connect(endpoints) as cache:
         cache.put_cache(key, make_blocks("mapped"), node="n1")
         wait_until(
             lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
         )
         cache.get_cache(key)
-        assert count_mmaps_of_node_memory() > baseline
+        mapped = list_mapped_node_memory() - baseline
+        assert mapped
         child = os.fork()
         if child == 0:
-            os._exit(count_mmaps_of_node_memory() > baseline)
+            os._exit(bool(list_mapped_node_memory() & mapped))
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         cache.close()
-        assert count_mmaps_of_node_memory() <= baseline
+        assert not list_mapped_node_memory() & mapped
 
 
 READER_SCRIPT = """

@@ -4,7 +4,6 @@ import fcntl
 import os
 import socket
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -14,6 +13,7 @@ from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
 from pinfold.transport.released.runs import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
+from tests.support.mappings import list_mappings
 from tests.support.zmq_harness import (
     COPY,
     client_fixture,  # noqa: F401
@@ -102,8 +102,7 @@ def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(
     shared_memory_server, client, region
 ):
     def list_mapping_permissions():
-        lines = map(str.split, Path("/proc/self/maps").read_text().splitlines())
-        return [line[1] for line in lines if line[4] == str(os.fstat(region).st_ino)]
+        return [mapping.permissions for mapping in list_mappings(os.fstat(region).st_ino)]
 
     server = shared_memory_server
     data = os.pread(region, 4 * MIB, 0)
