@@ -528,6 +528,8 @@ class NodeLine:
     stuck: tuple[str, ...]
     symptoms: tuple[Symptom, ...] = added_field(())
     """Partial failures that the node reports."""
+    stopped: bool = added_field(False)
+    """True if the node is away on purpose: it stopped cleanly, or was drained."""
 
 
 @define

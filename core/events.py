@@ -178,6 +178,14 @@ class TierWithdrawn:
 
 
 @define
+class WritabilityChanged:
+    """The SSD tier has begun to refuse writes and deletions, or accepts them again."""
+
+    tier: Tier
+    is_writable: bool
+
+
+@define
 class EndAsked:
     """Shutdown was requested. Data held only in memory is flushed to disk first."""
 
@@ -201,6 +209,7 @@ LocalFact = (
     | InstanceUnread
     | EndAsked
     | TierWithdrawn
+    | WritabilityChanged
 )
 
 

@@ -138,7 +138,9 @@ class Heartbeat:
     deletions. 0 before the first, and -1 if the node cannot erase.
     """
     stalled: int = added_field(0)
-    """The slots that the node cannot free as ordered, because writers or views hold guards."""
+    """The slots that the node cannot free as ordered, because writers, views or the I/O of a disk
+    that refuses writes hold guards.
+    """
     evict: tuple[int, int] = added_field((0, 0))
     """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
     greets_standbys: bool = added_field(False)
@@ -147,6 +149,8 @@ class Heartbeat:
     """The number of chunks that `reads` stands for, or 0 if the node does not count them."""
     viewed: tuple[CopyId, ...] = added_field(())
     """The copies that an embedding host has open views of. Eviction skips them."""
+    memory_slots: int = added_field(-1)
+    """While the node's disk refuses writes, the capacity of its other tiers. Otherwise -1."""
 
 
 class Condition(IntEnum):
@@ -240,7 +244,7 @@ class CopyLost:
 
 @define
 class TierChanged:
-    """The copy's readable instance is now in `tier` (a hint)."""
+    """The copy's readable instance, or all that is left of a freed copy, is in `tier` (a hint)."""
 
     copy: CopyId
     tier: Tier

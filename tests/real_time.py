@@ -58,6 +58,7 @@ TESTS_BY_REASON = {
         "tests/processes/test_run_features.py",
         "tests/processes/test_stalled_clients.py",
         "tests/processes/test_stalled_streams.py",
+        "tests/processes/test_unwritable_disk.py",
     ),
 }
 

@@ -37,6 +37,9 @@ that the term has used, if that is more. So a directory that has run for long ca
 disk outage, while one that restarts soon skips few revisions.
 """
 
+RETRIES_PER_HEADROOM: Final = 64
+"""How often a failed write is retried once the revision has passed the ceiling."""
+
 BackgroundRunner = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
 
 
@@ -54,6 +57,9 @@ class CeilingStore(MetadataStore):
 
     It takes ownership of `inner`. `on_error` receives the reason when a ceiling cannot be written.
     `run_in_background` runs such a write without blocking the directory; the default uses a thread.
+
+    `next_floor` returns a revision that every later start will exceed even without a new ceiling.
+    Commits up to it do not wait for the ceiling, so they outlast a disk that refuses writes.
     """
 
     def __init__(
@@ -63,7 +69,9 @@ class CeilingStore(MetadataStore):
         on_error: Callable[[str], object],
         headroom: int = CEILING_HEADROOM,
         run_in_background: BackgroundRunner | None = None,
+        next_floor: Callable[[], int] = int,
     ) -> None:
+        self._next_floor = next_floor
         self._inner = inner
         self._on_error = on_error
         self._headroom = headroom
@@ -132,7 +140,7 @@ class CeilingStore(MetadataStore):
                 for key in urgent_keys:
                     self._pending_writes.pop(key, None)
                 return outcome
-        while self._meta.revision > self._ceiling:
+        while self._meta.revision > self._ceiling and not self._is_below_next_floor():
             if (
                 outcome := self._wait_for_revision_ceiling_write(
                     self._start_persisting_revision_ceiling()
@@ -142,6 +150,9 @@ class CeilingStore(MetadataStore):
         if self._meta.revision >= self._renew_at_revision:
             self._start_persisting_revision_ceiling()
         return Outcome.DONE
+
+    def _is_below_next_floor(self) -> bool:
+        return self._ceiling >= 0 and self._meta.revision < self._next_floor()
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield the persisted records from which the next term starts."""
@@ -211,4 +222,6 @@ class CeilingStore(MetadataStore):
             self._in_flight = None
         has_pending = self._pending_writes and outcome is Outcome.DONE
         self._renew_at_revision = 0 if has_pending else (self._meta.revision + self._ceiling) // 2
+        if outcome is not Outcome.DONE and self._meta.revision > self._ceiling:
+            self._renew_at_revision = self._meta.revision + self._headroom // RETRIES_PER_HEADROOM
         return outcome

@@ -9,7 +9,6 @@ intent is named like an incomplete file, so garbage collection removes leftover 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
@@ -52,11 +51,18 @@ class BucketStore(SharedStore):
         def probe_bucket() -> str:
             self._read_fence_term(0)
             if write:
-                self._objects.put_object(name := f"probe.{os.urandom(8).hex()}")
-                self._objects.remove(name)
+                self._put_and_delete_probe()
             return self._objects.marked()
 
         return self._call_with_timeout(timeout_s, probe_bucket)
+
+    def probe_write(self) -> None:
+        self._check_ownership()
+        self._put_and_delete_probe()
+
+    def _put_and_delete_probe(self) -> None:
+        self._objects.put_object(self._probe_name)
+        self._objects.remove(self._probe_name)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         self._objects.owner = mark

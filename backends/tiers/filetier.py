@@ -8,6 +8,7 @@ a demotion hashes them in memory instead (`SsdTier.publish_verified`).
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -52,6 +53,9 @@ from pinfold.core.requests import Payload
 
 RUN_BYTES_MAX: Final = 8 << 20
 """The maximum size of one read of adjacent blocks, which bounds the memory use of verification."""
+
+PROBE_PREFIX: Final = "probe."
+"""The start of the names of the files that `probe_write` creates and deletes."""
 
 _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part)")
 
@@ -117,6 +121,7 @@ class FileTier:
         self._lock = Lock()
         self._pending_files: dict[CopyId, PendingFile] = {}
         self._closed = False
+        self._probe_name = PROBE_PREFIX + os.urandom(8).hex()
 
     # The following methods are hooks for subclasses.
 
@@ -235,6 +240,18 @@ class FileTier:
         self._files.remove(published_file_name(instance.copy))
         self._on_file_removed(instance.copy)
 
+    def probe_write(self) -> None:
+        """Write, sync and delete a small file. Raises a `TierError` if the folder refuses that."""
+        self._check_open()
+        name = self._probe_name
+        self._files.remove(name)  # a failed probe may have left it
+        self._files.create(name, ALIGN_BYTES)
+        try:
+            self._files.write(name, 0, [memoryview(bytes(ALIGN_BYTES))])
+            self._files.sync(name)
+        finally:
+            self._files.remove(name)
+
     def erase_freed(self) -> None:
         """Make all earlier deletions durable."""
         with suppress(TierLost):  # the folder is not mounted
@@ -250,7 +267,8 @@ class FileTier:
         for name in self._files.names():
             parsed = parse_file_name(name)
             if parsed is None:
-                foreign += [] if name == MARK_NAME or self._is_internal_name(name) else [name]
+                is_own = name == MARK_NAME or name.startswith(PROBE_PREFIX)
+                foreign += [] if is_own or self._is_internal_name(name) else [name]
                 continue
             copy, published = parsed
             if not published:

@@ -118,6 +118,9 @@ class MemoryTier(VolatileTier):
         self._raise_injected_fault("release")
         super().release(instance)
 
+    def probe_write(self) -> None:
+        self._raise_injected_fault("write")
+
     def scan(self) -> ScanReport:
         self._raise_injected_fault("scan")
         return super().scan()

@@ -82,6 +82,10 @@ class SsdTier(FileTier):
             )
         super().release(instance)
 
+    def probe_write(self) -> None:
+        if self._claimed:
+            super().probe_write()
+
     def read_unverified(
         self, copy: CopyId, spec: Spec, buffers: Sequence[memoryview], first_block: int = 0
     ) -> None:

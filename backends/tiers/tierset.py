@@ -58,6 +58,15 @@ YIELD_S_MAX: Final = 1.0
 _RESOURCE_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
+class ProbeWrite(VerifyInstance):
+    """A test of whether the tier of `instance` accepts writes. It leaves nothing there.
+
+    A tier without a `probe_write` method always passes.
+    """
+
+    __slots__ = ()
+
+
 class TierSet:
     """A node's tiers and reachable shared stores, with the code that runs transfers on them."""
 
@@ -159,6 +168,10 @@ class TierSet:
             if transfer.instance.place and transfer.spec.members:
                 loaded.sealed_checksums = self._read_sealed_checksums(transfer)
             return loaded
+        if isinstance(transfer, ProbeWrite):
+            if probe := getattr(self.tier_of(transfer.instance), "probe_write", None):
+                probe()
+            return InstanceVerified(transfer.job, transfer.instance.copy, transfer.manifest)
         if isinstance(transfer, VerifyInstance):
             tier = self.tier_of(transfer.instance)
             seal = getattr(tier, "seal_unverified", None) if transfer.unverified else None

@@ -44,7 +44,7 @@ from pinfold.core.directory.state import (
     Restored,
 )
 from pinfold.core.errors import DOOR, InvariantViolation
-from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
+from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State, Tier
 
 
 def _raise_violation(
@@ -234,6 +234,24 @@ def check_space_accounting(state: DirectoryState, config: DirectoryConfig) -> No
     for name, limit in capacity.items():
         if used.get(name, 0) > limit:
             _raise_violation("CAP-1", f"{name}: {used[name]} slots used of {limit}", state)
+
+
+def check_stranded_copies(state: DirectoryState, config: DirectoryConfig) -> None:
+    """CAP-1: after its pass, a disk that refuses writes has exactly its node's SSD copies."""
+    for node, disk in state.stranded.items():
+        recorded = [copy for copies in state.copies.values() for copy in copies]
+        copies = [copy for copy in recorded if copy.node == node and copy.id in disk.copies]
+        slots = sum(copy.slots for copy in copies)
+        freeing = sum(copy.slots for copy in copies if copy.role is Role.FREEING)
+        on_disk = [
+            copy
+            for copy in recorded
+            if copy.node == node and copy.role is not Role.INCOMING
+            if state.hints.get(copy.id, copy.tier) is Tier.SSD
+        ]
+        is_counted = (len(disk.copies), disk.slots, disk.freeing) == (len(copies), slots, freeing)
+        if not is_counted or (disk.after is None and copies != on_disk):
+            raise InvariantViolation("CAP-1", f"the stranded copies of {node} are miscounted")
 
 
 def check_hold_counts(state: DirectoryState, config: DirectoryConfig) -> None:
@@ -551,6 +569,7 @@ GLOBAL_CHECKS: Final = (
     check_runs,
     check_unreachable_groups,
     check_space_accounting,
+    check_stranded_copies,
     check_hold_counts,
     check_stored_responses_match_window,
     check_indexes,

@@ -21,7 +21,7 @@ from pinfold.core.directory.policy import (
     tenants,
     usage,
 )
-from pinfold.core.directory.records import health, holds, ledger, migration, quotas
+from pinfold.core.directory.records import health, holds, ledger, migration, quotas, stranded
 from pinfold.core.directory.records.indexes import must_keep_retiring_copy
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -62,6 +62,8 @@ def on_tick(ctx: StepContext) -> None:
         membership.expire_node_lease(ctx, state.nodes[name])
     for name in tuple(state.comparing):
         reconcile.compare_inventory_batch(ctx, name)
+    for name in tuple(state.stranded):
+        stranded.examine_next_copies(ctx, name)
     _expire_due_copies(ctx)
     purging.advance_purges(ctx, is_repair_due)
     _finish_evictions(ctx)
@@ -235,6 +237,7 @@ def next_tick_time(ctx: StepContext) -> int:
         or state.orphaned_owners
         or state.expiring_nodes
         or state.comparing
+        or any(disk.after is not None for disk in state.stranded.values())
     ):
         due.append(now)
     if state.recounting is not None:

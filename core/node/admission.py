@@ -50,7 +50,7 @@ def admit_queued_orders(ctx: StepContext) -> None:
         tier = next(
             (tier for tier in (body.tier, *state.slots) if ctx.can_allocate(body.spec, tier)), None
         )
-        if tier is None and state.moves:
+        if tier is None and any(tiering.can_finish(state, move) for move in state.moves.values()):
             return
         del state.admission_queue[body.copy]
         copy_jobs.start_copy(ctx, body, tier)

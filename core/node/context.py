@@ -236,7 +236,9 @@ class StepContext:
         return tier in self.state.slots and tier not in self.state.lost_tiers
 
     def can_allocate(self, spec: Spec, tier: Tier) -> bool:
-        """Return whether `tier` is usable for this group and has enough free slots for it."""
+        """Return whether this group may be written to `tier`, and has enough free slots there."""
+        if tier in self.state.unwritable_tiers:
+            return False
         return self.can_use_tier(spec, tier) and spec.slots <= self.state.slots[tier].free_slots
 
     def allocate_instance(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:

@@ -177,6 +177,15 @@ def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
     release_retired_instances_not_in_use(ctx, copy.id)
 
 
+def report_if_only_file_is_left(ctx: StepContext, copy_id: CopyId) -> None:
+    """Tell the directory that a freed copy's memory is free, although its file has to stay."""
+    copy = ctx.state.copies.get(copy_id)
+    if copy is not None and copy.condition is Condition.FREEING and len(copy.places) == 1:
+        tier = copy.places[0].instance.tier
+        if tier in ctx.state.unwritable_tiers:
+            ctx.queue_report_to_directory(TierChanged(copy_id, tier), copy_id.shard)
+
+
 def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
     """Remove a copy's job. Its running storage operations keep their guards until they complete."""
     for queue in ctx.state.queued_jobs:
@@ -235,6 +244,8 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     )
     state.moves.pop(op.copy, None)
     release_retired_instances_not_in_use(ctx, op.copy)
+    if state.unwritable_tiers:
+        report_if_only_file_is_left(ctx, op.copy)
 
 
 def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:

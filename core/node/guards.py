@@ -211,8 +211,13 @@ def list_viewed_copies(state: NodeState, shard: int) -> tuple[CopyId, ...]:
 
 
 def count_stalled_slots(state: NodeState, shard: int) -> int:
-    """Return the slots of a shard's copies whose `Free` waits for a writer or a host's view."""
+    """Return the slots of a shard's copies whose `Free` waits for a writer or a host's view, or for
+    a write to a tier that refuses writes.
+    """
     held = {g.copy: state.copies[g.copy] for g in state.guards.values() if g.write or g.stay}
+    for op in state.ops.values():
+        if op.kind is OpKind.CLONE and op.tier in state.unwritable_tiers:
+            held[op.copy] = state.copies[op.copy]
     return sum([c.spec.slots for c in held.values() if c.free_ordered and c.id.shard == shard])
 
 

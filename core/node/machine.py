@@ -34,6 +34,7 @@ from pinfold.core.node import (
     registration,
     relaying,
     tiering,
+    writability,
 )
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import (
@@ -381,6 +382,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     events.QuarantineLifted: freeing.on_quarantine_lifted,
     events.InstanceFound: recover_copy_found_at_startup,
     events.TierWithdrawn: tiering.on_tier_lost,
+    events.WritabilityChanged: writability.on_writability_changed,
     events.EndAsked: tiering.on_shutdown_requested,
     events.InstanceUnread: on_instance_unreadable,
     events.PeerUnreachable: copy_jobs.on_peer_unreachable,

@@ -33,6 +33,7 @@ from pinfold.core.node.state import (
     list_copies_in_range,
 )
 from pinfold.core.node.tiering import end_eviction_request, restore_configured_tier_capacity
+from pinfold.core.node.writability import count_memory_slots
 from pinfold.core.orders import (
     FencedOff,
     HeartbeatSeen,
@@ -310,6 +311,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             stalled=count_stalled_slots(ctx.state, link.shard),
             viewed=list_viewed_copies(ctx.state, link.shard),
             evict=ctx.state.eviction_request,
+            memory_slots=count_memory_slots(state, config),
         ),
     )
 

@@ -213,7 +213,10 @@ class NodeConfig:
         Only slots that the directory no longer counts (still guarded, or quarantined) can break
         this guarantee.
         """
-        sizes = sorted(tier_config.slots for tier_config in self.tiers)
+        return self.count_capacity_without(())
+
+    def count_capacity_without(self, excluded: tuple[Tier, ...]) -> int:
+        sizes = sorted(each.slots for each in self.tiers if each.tier not in excluded)
         return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
 
 
@@ -568,6 +571,8 @@ class NodeState:
     """The orders beyond `jobs_max` with their deadlines: those for stores, then those for peers."""
     relays: dict[CopyId, Relay] = soft(dict)
     """The runs in shared stores that clients may read through this node, oldest first."""
+    unwritable_tiers: tuple[Tier, ...] = soft(())
+    """File tiers that refuse writes for now. Their copies are still read (see `writability.py`)."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""

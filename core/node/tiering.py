@@ -158,8 +158,13 @@ def has_outgoing_move(state: NodeState, tier: Tier) -> bool:
 
     A move that is blocked by a guard or a failed release does not count.
     """
-    moves = state.moves
-    return any(op.copy in moves and moves[op.copy].source is tier for op in state.ops.values())
+    moves = [state.moves[op.copy] for op in state.ops.values() if op.copy in state.moves]
+    return any(move.source is tier and can_finish(state, move) for move in moves)
+
+
+def can_finish(state: NodeState, move: LocalMove) -> bool:
+    """Return whether a move is worth waiting for: none of its tiers refuses writes."""
+    return move.source not in state.unwritable_tiers and move.target not in state.unwritable_tiers
 
 
 def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
@@ -270,7 +275,7 @@ def _will_free_slots(state: NodeState, op: StorageOp) -> bool:
 def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
     state = ctx.state
     disk = ctx.config.tiers[-1]
-    if disk.tier not in state.spares or disk.tier in state.lost_tiers:
+    if disk.tier not in state.spares or disk.tier in state.lost_tiers + state.unwritable_tiers:
         return 0
     largest = disk.slots - disk.header_slots - state.shortfall.get(disk.tier, 0)
     budget = FLUSH_AHEAD_SLOTS - sum([move.slots for move in state.moves.values()])
@@ -361,7 +366,10 @@ def _demote_coldest_copy(
         each.tier: state.slots[each.tier].free_slots
         - _count_header_slots(ctx, each.tier, len(state.moves) + 1)
         for each in slower
+        if each.tier not in state.unwritable_tiers
     }
+    if not free:
+        return False
     for copy_id in islice(state.lru[tier_config.tier], MOVE_CANDIDATES_MAX + len(state.moves)):
         if (copy_id, tier_config.tier) in state.guard_counts:
             continue
@@ -369,6 +377,8 @@ def _demote_coldest_copy(
         place = find_instance_in_tier(copy, tier_config.tier)
         spare = find_spare_instance_of_copy(copy)
         if place is None or len(copy.places) > (1 if spare is None else 2):
+            continue
+        if spare is not None and spare.instance.tier in state.unwritable_tiers:
             continue
         if spare is not None:
             fall_back_to_spare_instance(ctx, copy, place, spare)
@@ -435,6 +445,8 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
     """Queue a copy for promotion to the fastest tier that can hold it."""
     place = find_readable_instance(copy, ctx.config)
     if place is None or not ctx.config.promote or len(ctx.state.promotions) >= PROMOTIONS_MAX:
+        return
+    if place.instance.tier in ctx.state.unwritable_tiers:
         return
     for tier_config in ctx.config.tiers:
         if tier_config.tier is place.instance.tier or copy.id in ctx.state.surplus:
@@ -571,6 +583,8 @@ def _start_promotions(ctx: StepContext) -> None:
 def _start_local_move(
     ctx: StepContext, copy: Copy, source: Place, tier: Tier, *, exempt: bool = False
 ) -> bool:
+    if tier in ctx.state.unwritable_tiers:
+        return False
     target = ctx.allocate_instance(copy.id, copy.spec, tier)
     if target is None:
         return False

@@ -264,6 +264,7 @@ class _LocalWire(_InMemoryTransport):
                 on_error=lambda reason: log.warn_rate_limited(
                     "ceiling", "failed to persist the next revision range", reason=reason
                 ),
+                next_floor=lambda: starting_revision_for_time(wall_time_ns()),
             )
 
         port = _InMemoryTransport(DIRECTORY, ports)

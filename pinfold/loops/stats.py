@@ -306,8 +306,7 @@ class DirectoryStats(Stats):
     ) -> dict[str, int]:
         """Return the counters and histograms, plus gauges computed from the directory's state."""
         alive = sum(node.alive for node in state.nodes.values())
-        # A drained node is expected to be down, so it does not count as unreachable.
-        unreachable = sum(not node.alive and not node.draining for node in state.nodes.values())
+        unreachable = sum(node.is_missing for node in state.nodes.values())
         values = self.flatten_metrics() | {
             "alive": alive,
             "away": unreachable,
@@ -371,7 +370,7 @@ class DirectoryStats(Stats):
 def _iter_failing_parts(state: DirectoryState) -> Iterator[tuple[str, str]]:
     """Yield each failing part, with its node or shared store. `broken_links.py` has the links."""
     for name, node in state.nodes.items():
-        if not node.alive and not node.draining:
+        if node.is_missing:
             yield "lease", name
         if node.alive and name in state.links:
             for symptom in state.links[name].symptoms:
@@ -490,6 +489,8 @@ class NodeStats(Stats):
         """Record a finished storage operation. A `waited_us` of 0 means that it started at once."""
         if isinstance(operation, ListStore):
             self.record_latency("storage.list.REMOTE_SSD", took_us)
+            return
+        if type(operation) not in STORAGE_METRICS:  # a probe write
             return
         instance = operation.target if isinstance(operation, CloneInstance) else operation.instance
         if operation.job in self._scrub_ids:

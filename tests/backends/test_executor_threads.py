@@ -270,3 +270,16 @@ def test_hung_demotion_does_not_block_reads_from_memory(blockable_tier, make_exe
     executor.submit(LoadBlocks(2, sample.instance, sample.spec, sample.blocks))
     assert [type(done) for done in wait_for_completions(executor, 1)] == [BlocksLoaded]
     blockable_tier.open.set()
+
+
+def test_hung_disk_does_not_keep_memory_from_being_used(blockable_tier, make_executor):
+    memory = MemoryTier()
+    old, new = make_sample(1, tier=Tier.DRAM), make_sample(2, tier=Tier.DRAM)
+    put(memory, old)
+    blockable_tier.release = lambda _instance: blockable_tier.open.wait(20)
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: blockable_tier}, limit=1)
+    executor.submit(ReleaseInstance(1, Instance(old.copy, Tier.SSD)))
+    executor.submit(ReleaseInstance(2, old.instance))
+    executor.submit(StoreBlocks(3, new.instance, new.spec, new.blocks, new.checksums, new.data))
+    assert executor.poll() == [InstanceReleased(2, old.copy), BlocksStored(3, new.copy)]
+    blockable_tier.open.set()

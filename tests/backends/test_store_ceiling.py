@@ -218,3 +218,13 @@ def test_client_that_cannot_renew_is_not_expected_to_learn_of_lost_holds(fault) 
     outcome = run_plan(make_plan(0, profile="memory", actions=actions))
     assert outcome.verdict == "fine", outcome.what
     assert "holds given up in time" not in outcome.faults
+
+
+def test_commits_below_the_next_floor_outlast_failed_writes(harness: CeilingHarness) -> None:
+    harness.store._next_floor = lambda: 5 * HEADROOM
+    harness.inner.inject(*[Fault.REFUSED] * 10 * HEADROOM)
+    for revision in range(1, 5 * HEADROOM):
+        assert harness.commit(revision) is Outcome.DONE
+        harness.run_background_writes()
+    assert harness.persisted_revision_ceiling == HEADROOM
+    assert harness.commit(5 * HEADROOM) is Outcome.NOT_DONE

@@ -43,6 +43,7 @@ from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.fault_actions import (
     FAULT_COUNTERS,
     FAULTS,
+    make_disk_or_shared_store_read_only,
     redeploy,
     resize_node,
     roll_back,
@@ -82,7 +83,7 @@ def test_storm_fault_profile_includes_every_counted_fault() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
     assert set(FAULT_COUNTERS) == set(FAULTS).union(
         *(PROFILES[name].faults for name in ("devices", "purges", "hot", "copies")),
-        (roll_back, redeploy, resize_node, slow_store),
+        (roll_back, redeploy, resize_node, slow_store, make_disk_or_shared_store_read_only),
     )
     assert all(FAULT_COUNTERS.values())
     assert len(set(PROFILES["storm"].required_faults)) >= 25

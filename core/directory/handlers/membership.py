@@ -11,7 +11,7 @@ from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging
 from pinfold.core.directory.policy import eviction, heads, read_rates, tenants
-from pinfold.core.directory.records import capacity, health, leases, migration, views
+from pinfold.core.directory.records import capacity, health, leases, migration, stranded, views
 from pinfold.core.directory.records.indexes import list_copies_after
 from pinfold.core.directory.records.ledger import (
     find_copy,
@@ -89,6 +89,7 @@ def on_register(ctx: StepContext, event: Register) -> None:
         copies_max=event.copies_max,
         host=event.host,
         retired=False,
+        stopped=False,
     )
     state.nodes[event.node] = record
     state.links[event.node] = NodeLink(0, ctx.now, False, event.tiers)
@@ -228,7 +229,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         refuse_incarnation(ctx, event.node, event.incarnation, event.address)
         return
     if event.last:
-        expire_node_lease(ctx, node)
+        expire_node_lease(ctx, evolve(node, stopped=True))
         return
     leases.renew_node_lease(ctx, node.name)
     link = state.links.get(node.name) or NodeLink()
@@ -256,6 +257,7 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         stalled=max(0, event.stalled),
     )
     views.set_viewed_copies(ctx, node.name, event.viewed)
+    stranded.set_memory_slots(ctx, node.name, event.memory_slots)
     # The node is still scanning these stores. Postpone their next scan, because a new order would
     # invalidate the result of the running one.
     for store in event.listing:
@@ -279,8 +281,9 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
             pinning.record_group_use(ctx, group_id, times=times)
     if event.reads or node.name in state.read_rates:
         read_rates.update_read_rates(ctx, event)
+    lacks_inventory = not link.ready or purging.is_waiting_for_inventory(state, node)
     needs_inventory = (
-        (not link.ready and node.name not in state.comparing) or not same_term or is_behind
+        (lacks_inventory and node.name not in state.comparing) or not same_term or is_behind
     )
     response = orders.HeartbeatSeen(
         meta.shard, meta.term, node.incarnation, needs_inventory, event.facts
@@ -362,6 +365,7 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
     state.read_rates.pop(node.name, None)
     state.links[node.name] = NodeLink(0, ctx.now, False)
     views.set_viewed_copies(ctx, node.name, ())
+    stranded.set_memory_slots(ctx, node.name, -1)
     ctx.increment_counter("lapses")
     state.expiring_nodes[node.name] = NO_COPY
     mark_or_remove_copies_of_expired_node(ctx, node.name)
@@ -458,6 +462,7 @@ def delete_node_record(ctx: StepContext, name: NodeName) -> None:
         state.shrunk,
         state.balanced_at,
         state.drain_after,
+        state.stranded,
     ):
         table.pop(name, None)
     ctx.increment_counter("nodes_forgotten")

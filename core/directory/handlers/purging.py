@@ -274,6 +274,16 @@ def has_reported_only_known_copies(state: DirectoryState, node: Node) -> bool:
     return node.alive and link is not None and link.ready and not link.has_unknown_copies
 
 
+def is_waiting_for_inventory(state: DirectoryState, node: Node) -> bool:
+    """Return whether a purge, or a draining node's retirement, needs a new inventory from it.
+
+    Only an inventory shows that the unrecorded copies in the last one are gone.
+    """
+    is_pending = node.name in state.marks and is_post_restore_inventory_pending(state, node.name)
+    is_outdated = is_pending or not has_reported_only_known_copies(state, node)
+    return is_outdated and bool(state.purge_passes or node.draining)
+
+
 def _is_store_free_of_orphans(ctx: StepContext, store: NodeName, since: int) -> bool:
     """Return whether a scan since revision `since` found no unrecorded objects in a store.
 

@@ -165,14 +165,8 @@ def _excess_slots(ctx: StepContext, location: NodeName, slots: int = 0) -> int:
     state = ctx.state
     high, low = capacity.watermarks_of(ctx, location)
     watermarks = policies.Watermarks(low if location in state.evicting_to_low else high, low)
-    staying = (
-        state.used.get(location, 0)
-        + state.claimed.get(location, 0)
-        - capacity.count_slots_being_freed(state, location)
-    )
-    return policies.slots_to_free(
-        staying, capacity.effective_capacity(ctx, location, slots), slots, watermarks
-    )
+    staying, limit = capacity.measure_fill(ctx, location, slots)
+    return policies.slots_to_free(staying, limit, slots, watermarks)
 
 
 def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool:
@@ -238,7 +232,7 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
     missing = capacity.compute_slot_shortfall(ctx, node, slots)
     headroom = min(1000 - ctx.config.high, SPILL_HEADROOM)
     above_watermark = (
-        missing + headroom * capacity.effective_capacity(ctx, node, slots) // 1000
+        missing + headroom * capacity.measure_fill(ctx, node, slots)[1] // 1000
         if capacity.can_spill(ctx, node)
         else capacity.slots_above_watermark(ctx, node, slots)
     )

@@ -17,7 +17,7 @@ from typing import Final
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
 from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, CandidateNode
-from pinfold.core.directory.records import capacity, chains, members
+from pinfold.core.directory.records import capacity, chains, members, stranded
 from pinfold.core.directory.state import NEVER_USED, DirectoryState
 from pinfold.core.ids import AUTHORITATIVE, GroupId, NodeName
 from pinfold.core.prng import splitmix64
@@ -165,8 +165,9 @@ def _can_place_on_node(ctx: StepContext, name: NodeName, slots: int, evicting: b
 
 def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName) -> CandidateNode:
     state = ctx.state
-    limit = capacity.effective_capacity(ctx, name, slots)
-    used = state.used.get(name, 0) + state.claimed.get(name, 0)
+    fixed = stranded.count_slots(state, name)
+    limit = max(0, capacity.effective_capacity(ctx, name, slots) - fixed)
+    used = state.used.get(name, 0) + state.claimed.get(name, 0) - fixed
     high, low = capacity.watermarks_of(ctx, name)
     full = (used + slots) * 1000 > (high if name == home else low) * limit
     rank = ranking.peek_next_victim(ctx, name) if full else None

@@ -2,8 +2,9 @@
 
 `DirectoryState.eviction_order` has one sorted index of evictable copies per *scope*. A scope is a
 node or store, one tenant's copies there, or `EXPIRY`. An index entry is called a *rank*. Groups
-with holds or views are in no index. The last group of a chain (its *tail*) is ordered by its policy
-score. Groups with children come after all tails, newest first.
+with holds or views are in no index, and stranded copies are not in their node's. The last group of
+a chain (its *tail*) is ordered by its policy score. Groups with children come after all tails,
+newest first.
 
 A change to a group only adds the group to `unranked`. `refresh_ranks` updates the indexes for those
 groups before an index is read.
@@ -19,7 +20,7 @@ from typing import Final
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies
 from pinfold.core.directory.policy.policies import ADAPTIVE, END_OF_TIME, POLICIES, Candidate
-from pinfold.core.directory.records import members, quotas, views
+from pinfold.core.directory.records import members, quotas, stranded, views
 from pinfold.core.directory.records.indexes import (
     add_count,
     insert_sorted,
@@ -130,6 +131,7 @@ def compute_eviction_index_entries(
     # A promised replica ranks like the authoritative copy: evicting it evicts the whole group.
     is_promised = needs_all_replicas(group, copies)
     for copy in copies:
+        frees_space = not (state.stranded and stranded.is_stranded(state, copy))
         is_replica = copy.role is REPLICA and not copy.absent
         if is_replica and not is_promised and not _is_in_use(state, copy):
             if any(is_readable(other) for other in copies if other is not copy):
@@ -139,7 +141,8 @@ def compute_eviction_index_entries(
                     if group_id in state.fresh
                     else _compute_leaf_eviction_rank(state, config, group, copy.slots)
                 )
-                entries += ((copy.node, rank),)
+                if frees_space:
+                    entries += ((copy.node, rank),)
                 if has_quota:
                     entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
         is_essential = copy.role is AUTHORITATIVE or (is_replica and is_promised)
@@ -150,7 +153,7 @@ def compute_eviction_index_entries(
             if _is_extended(state, group, copy)
             else _compute_leaf_eviction_rank(state, config, group, copy.slots)
         )
-        if not copy.absent:
+        if frees_space and not copy.absent:
             entries += ((copy.node, rank),)
         if has_quota or tenant in state.prioritized:
             entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
@@ -282,6 +285,8 @@ def _pick_lower_priority_victim(ctx: StepContext, location: NodeName, rank: Rank
     spec = state.groups[rank[-1]].spec
     substitute = peek_next_victim(ctx, (location, spec.key.tenant))
     if substitute is None or substitute[0] != rank[0] or substitute[1] >= spec.priority:
+        return rank
+    if any(stranded.is_stranded(state, copy) for copy in state.copies[substitute[-1]]):
         return rank
     victim_stats = state.access.get(spec.group, NEVER_USED)
     substitute_stats = state.access.get(substitute[-1], NEVER_USED)

@@ -12,7 +12,7 @@ from typing import Final
 
 from pinfold.core.commands import Spec
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import health, quotas
+from pinfold.core.directory.records import health, quotas, stranded
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -47,13 +47,16 @@ def are_reported_slot_counts_valid(tiers: tuple[TierFill, ...]) -> bool:
 def count_unusable_slots(state: DirectoryState, node: NodeName) -> int:
     """Return the slots that a node reports as quarantined, missing from its devices, or overhead.
 
-    They reduce the node's capacity until it reports otherwise.
+    They reduce the node's capacity until it reports otherwise. So does the free space of a disk
+    that refuses writes.
     """
     link = state.links.get(node)
     slots = 0
     if link is not None:
         for fill in link.tiers:
             slots += fill.quarantined + fill.short + fill.overhead
+    if state.stranded and (disk := stranded.find_counted(state, node)):
+        return max(slots, state.nodes[node].capacity - disk.memory_slots - disk.slots)
     return slots
 
 
@@ -154,7 +157,7 @@ def compute_slot_shortfall(ctx: StepContext, node: NodeName, slots: int) -> int:
     freeing = (
         count_slots_being_freed(state, node)
         if _has_stalled_transfers(state, node)
-        else state.freeing.get(node, 0) - _count_slots_of_stalled_writers(state, node)
+        else state.freeing.get(node, 0) - _count_stalled_slots(state, node)
     )
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - freeing
     return taken + slots - effective_capacity(ctx, node, slots)
@@ -166,7 +169,7 @@ def count_slots_being_freed(state: DirectoryState, location: NodeName) -> int:
     While a node's shared store is failing, only FREEING copies count, because its migrations may
     never finish. A hung transfer also keeps its copy from being freed.
     """
-    stalled = _count_slots_of_stalled_writers(state, location)
+    stalled = _count_stalled_slots(state, location)
     if _has_stalled_transfers(state, location):
         return max(
             0, state.freeing.get(location, 0) - state.stuck_freeing.get(location, 0) - stalled
@@ -174,9 +177,24 @@ def count_slots_being_freed(state: DirectoryState, location: NodeName) -> int:
     return state.leaving.get(location, 0) - stalled
 
 
-def _count_slots_of_stalled_writers(state: DirectoryState, node: NodeName) -> int:
+def _count_stalled_slots(state: DirectoryState, node: NodeName) -> int:
     link = state.links.get(node)
-    return min(link.stalled, state.freeing.get(node, 0)) if link and link.stalled else 0
+    stalled = link.stalled if link else 0
+    if node in state.stranded:
+        stalled += state.stranded[node].freeing
+    return min(stalled, state.freeing.get(node, 0)) if stalled else 0
+
+
+def measure_fill(ctx: StepContext, location: NodeName, slots: int) -> tuple[int, int]:
+    """Return the slots in use after pending frees complete, and the capacity, for the watermarks.
+
+    Both leave out stranded copies, so that the watermarks then apply to the node's memory.
+    """
+    state = ctx.state
+    fixed = stranded.count_slots(state, location) if state.stranded else 0
+    taken = state.used.get(location, 0) + state.claimed.get(location, 0)
+    staying = taken - count_slots_being_freed(state, location)
+    return staying - fixed, max(0, effective_capacity(ctx, location, slots) - fixed)
 
 
 def _has_stalled_transfers(state: DirectoryState, node: NodeName) -> bool:
@@ -186,13 +204,8 @@ def _has_stalled_transfers(state: DirectoryState, node: NodeName) -> bool:
 
 def slots_above_watermark(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return how far `slots` more would exceed the high watermark, after pending frees complete."""
-    state = ctx.state
-    taken = (
-        state.used.get(node, 0) + state.claimed.get(node, 0) - count_slots_being_freed(state, node)
-    )
-    return (
-        taken + slots - watermarks_of(ctx, node)[0] * effective_capacity(ctx, node, slots) // 1000
-    )
+    taken, limit = measure_fill(ctx, node, slots)
+    return taken + slots - watermarks_of(ctx, node)[0] * limit // 1000
 
 
 SPILL_WATERMARKS: Final = (900, 850)

@@ -54,6 +54,13 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
     return False
 
 
+def is_away_on_purpose(state: DirectoryState, name: NodeName) -> bool:
+    """Return whether a node has stopped cleanly, or is drained and no longer expected back."""
+    node = state.nodes[name]
+    is_drained = node.retired or (node.draining and name not in state.copies_at)
+    return not node.alive and (node.stopped or is_drained)
+
+
 def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
     return does_node_report_component_failure(state, node, Part.STORE, subject=store)
 

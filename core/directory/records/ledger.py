@@ -12,7 +12,15 @@ from typing import Any, cast
 
 from pinfold.core import effects, orders
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import capacity, chains, health, members, quotas, table
+from pinfold.core.directory.records import (
+    capacity,
+    chains,
+    health,
+    members,
+    quotas,
+    stranded,
+    table,
+)
 from pinfold.core.directory.records.holds import mark_hold_lost
 from pinfold.core.directory.records.indexes import (
     add_count,
@@ -356,6 +364,7 @@ def _on_copy_added(ctx: StepContext, group: Group, copy: Copy) -> None:
     state.copies_at.setdefault(location, {})[copy_id] = group.id
     insert_sorted(state.sorted_copies.setdefault(location, []), copy_id)
     state.used[location] = state.used.get(location, 0) + copy.slots
+    stranded.update_copy(state, copy)
     if state.alarm_at > ctx.now and (
         copy.store or capacity.slots_above_watermark(ctx, location, 0) > 0
     ):
@@ -370,6 +379,7 @@ def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
     If the copy has become FREEING, also end its holds as lost and order its deletion.
     """
     state = ctx.state
+    stranded.update_copy(state, copy)
     if (copy.role is FREEING) is not (previous.role is FREEING):
         add_count(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
     if copy.role is FREEING and previous.role is not FREEING:
@@ -393,6 +403,7 @@ def _on_copy_removed(ctx: StepContext, copy: Copy) -> None:
     state.ordered.pop(copy.id, None)
     state.hints.pop(copy.id, None)
     del state.group_of[copy.id]
+    stranded.update_copy(state, copy)
     copies_here = state.copies_at[copy.node]
     del copies_here[copy.id]
     remove_sorted(state.sorted_copies[copy.node], copy.id)

@@ -12,7 +12,7 @@ from pinfold.core import orders
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership
 from pinfold.core.directory.policy import redundancy
-from pinfold.core.directory.records import capacity, migration, overlap, replicas
+from pinfold.core.directory.records import capacity, migration, overlap, replicas, stranded
 from pinfold.core.directory.records.indexes import (
     does_inventory_entry_match_record,
     list_copies_after,
@@ -248,7 +248,7 @@ def _update_tier_hint(ctx: StepContext, copy: Copy, tier: Tier) -> None:
     """
     hints = ctx.state.hints
     before = hints.get(copy.id, copy.tier)
-    if before is not tier:
+    if before is not tier and copy.role is not FREEING:
         ctx.increment_counter("demotions" if tier > before else "promotions")
     if copy.tier is tier:
         hints.pop(copy.id, None)
@@ -256,6 +256,7 @@ def _update_tier_hint(ctx: StepContext, copy: Copy, tier: Tier) -> None:
         hints[copy.id] = tier
     if before is not tier:
         ctx.state.routes.pop(ctx.state.group_of[copy.id], None)
+        stranded.update_copy(ctx.state, copy)
 
 
 def on_inventory(ctx: StepContext, event: Inventory) -> None:
@@ -476,6 +477,8 @@ def _reconcile_copy(
             order_copy_deletion(ctx, copy)
         elif inventory_entry.condition is not Condition.FREEING:
             _resend_order(ctx, group, copy)
+        elif inventory_entry.tier is Tier.SSD:  # the copy may be stranded
+            _update_tier_hint(ctx, copy, Tier.SSD)
         return
     if inventory_entry.condition is Condition.VERIFIED:
         _reconcile_verified_copy(ctx, node, group, copy, inventory_entry)

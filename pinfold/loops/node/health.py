@@ -13,6 +13,9 @@ Each symptom, its threshold and the cluster's response:
 - `disk is slow or hung`, `is full`, `returns I/O errors`: I/O waits for 2 s, a put finds no space,
   or reads of three copies fail. The node gets no new copies. If no I/O completes for 2 s or reads
   fail, its SSD chunks are misses.
+- `disk refuses writes`: See `write_monitor.py`. A disk that completes no I/O for 10 s is treated
+  alike. The node gets new copies only if too few others can, and keeps them in memory.
+- `store ... refuses writes`: See `write_monitor.py`. The response is as for the next symptom.
 - `store ... is slow or hung`, `is full`, `returns I/O errors`: No probe succeeds for 2 s, or I/O
   waits for 10 s or fails. The node evicts instead of spilling; loads, drains and scans use other
   nodes or stores. If no node can read the store, its chunks are misses.
@@ -38,18 +41,21 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NO_SPEC, find_readable_instance
 from pinfold.core.reports import Heartbeat, Inventory, Part, Symptom
+from pinfold.loops.node.write_monitor import DISK as DISK
+from pinfold.loops.node.write_monitor import WriteMonitor
 from pinfold.transport.keys import strip_public_key
 
 STALL_MS: Final = 2_000
 """Disk I/O, or a read from another node, that takes this long is reported to the directory."""
 HUNG_MS: Final = 10_000
-"""A disk that completes no I/O for this long makes the node unready, and a store unreadable."""
+"""A disk that completes no I/O for this long gets no more writes, and a store is unreadable."""
 PROBE_AFTER_MS, PROBE_TIMEOUT_MS = 400, 1_800
 """A store is probed once it has completed no I/O for the first time, and is unreadable if no probe
 succeeds within the second. Half of that suffices if another node cannot read the store either.
 """
 SYMPTOM_LINGER_MS: Final = 5_000
-"""How long an error, or a slow disk, is still reported after it was last seen.
+"""How long an error, or a slow disk, is still reported after it was last seen, unless two
+heartbeats take longer.
 
 Without this delay, the disk or store would look healthy as soon as the directory stopped placing
 groups on it.
@@ -60,7 +66,6 @@ SLOW_MS, SLOW_HEARTBEATS = 250, 3
 """The directory counts as slow after `SLOW_HEARTBEATS` consecutive round trips of `SLOW_MS` or
 more.
 """
-DISK: Final = NodeName("")
 COMPLETION_TYPES: Final = frozenset(get_args(events.Completion))
 
 
@@ -72,11 +77,14 @@ class FailureDetector:
     ) -> None:
         self._storage_io = storage_io
         self._machine = machine
+        self._linger_ms = max(SYMPTOM_LINGER_MS, 2 * machine.config.heartbeat_ms)
         self._wire = wire
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self.eraser: Eraser | None = None
+        self.writes = WriteMonitor(machine, storage_io)
         self.disk_errors = self.resource_errors = 0
+        self._resource_error = ("", 0)  # the last one's text and time
         self._lease_ms = 0
         self._renewed_ms: dict[str, int] = {}  # time of the last lease renewal, by directory
         # Send time of the oldest unanswered heartbeat, by directory.
@@ -135,6 +143,7 @@ class FailureDetector:
                 self._round_trips.append(now - self._heartbeat_sent_ms.pop(source))
 
     def observe_state_machine_step(self, event: Any, ready: Ready, now: int) -> None:
+        self.writes.observe_state_machine_step(event, ready, now)
         for operation in ready.transfer:
             if isinstance(operation, ListStore):
                 self._listings[operation.job] = operation.store
@@ -143,6 +152,8 @@ class FailureDetector:
         if type(event) in COMPLETION_TYPES:
             medium, _ = self._operations.pop(event.job, (self._listings.pop(event.job, None), 0))
             self.resource_errors += (is_at_limit := getattr(event, "is_at_limit", False))
+            if is_at_limit:
+                self._resource_error = event.detail, now
             if medium is not None:
                 self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
@@ -176,7 +187,7 @@ class FailureDetector:
         store = self._probes.pop(completion.job, None)
         if store and getattr(completion, "reason", None) is not Reason.FAILED:
             self._probed_ms.pop(store, None)
-        return store is not None
+        return store is not None or self.writes.consume_probe_result(completion)
 
     def _do_disk_reads_fail(self) -> bool:
         """Return whether the last reads failed for three copies, and not for one bad file."""
@@ -192,14 +203,23 @@ class FailureDetector:
         return place.instance.tier is Tier.SSD
 
     def unready_reason(self) -> str:
-        """Return why the node's lease or disk makes it unready, or "" if both are healthy."""
+        """Return why the node cannot cache, or "" if it can. Memory suffices for that."""
         now = self._now()
         if any(now - renewed > self._lease_ms for renewed in self._renewed_ms.values()):
             return "the directory has not renewed the lease"
+        if any(each.tier < Tier.SSD for each in self._machine.config.tiers):
+            return ""
         since_ms = max(
             self._find_oldest_io_start_times().get(DISK, now), self._last_progress_ms.get(DISK, 0)
         )
-        return "the disk is not responding" if now - since_ms >= HUNG_MS else ""
+        if now - since_ms >= HUNG_MS:
+            return "the disk is not responding"
+        return "the disk refuses writes" if DISK in self.writes.refusals else ""
+
+    def find_resource_problem(self) -> str:
+        """Return which limit has recently made storage I/O fail, or ""."""
+        detail, seen_ms = self._resource_error
+        return detail if self._now() - seen_ms < self._linger_ms else ""
 
     def list_silent_servers(self, leader: str) -> list[str]:
         """Return the role and address of each directory and node that leaves this one waiting."""
@@ -259,6 +279,8 @@ class FailureDetector:
             for medium, since_ms in oldest.items()
         }
         self._is_disk_hung = silent.get(DISK, 0) >= STALL_MS
+        if silent.get(DISK, 0) >= HUNG_MS:
+            self.writes.note_refusal(DISK, "it does not respond")
         stalled = {
             medium: now - since_ms
             for medium, since_ms in oldest.items()
@@ -277,7 +299,7 @@ class FailureDetector:
         if DISK in details:
             self._storage_symptoms[DISK] = details[DISK], now
         for medium, (detail, seen_ms) in self._storage_symptoms.items():
-            if now - seen_ms < SYMPTOM_LINGER_MS:
+            if now - seen_ms < self._linger_ms:
                 details.setdefault(medium, detail)
         for store in self._machine.config.stores:
             waited_ms = now - self._probed_ms.get(store, now)
@@ -286,6 +308,9 @@ class FailureDetector:
                 details.setdefault(store, f"is slow or hung: no probe succeeded in {waited_ms} ms")
             if store in self._probed_ms or silent.get(store, 0) >= PROBE_AFTER_MS:
                 self._probe_store(store)
+        for medium, error in self.writes.refusals.items():
+            if medium not in details or not (medium in unreadable or medium in stalled):
+                details[medium] = f"refuses writes: {error}"
         self.unreadable_stores = unreadable - {DISK}
         for medium, detail in details.items():
             part, name = (Part.STORE, f"store {medium}") if medium else (Part.DISK, "disk")

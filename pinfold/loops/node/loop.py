@@ -35,9 +35,10 @@ from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.leader import LeaderWire
 from pinfold.loops.logs import Log
-from pinfold.loops.node.health import FailureDetector
+from pinfold.loops.node.health import DISK, FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
 from pinfold.loops.node.sender import ReportBatcher, StreamRouter
+from pinfold.loops.node_problems import make_problem_counters
 from pinfold.loops.roles import Roles
 from pinfold.loops.stats import (
     SSD_FILE_SLOTS,
@@ -69,7 +70,9 @@ This keeps a burst of messages from exceeding the limits on in-flight operations
 """
 
 SILENCE_MS: Final = 10_000
-"""A warning is logged each time a directory has been silent for this long."""
+"""A warning is logged each time a directory has been silent for this long, or for three heartbeats
+if they take longer.
+"""
 
 READ_COUNT_MAX: Final = 2**24
 """The largest plausible read count that a client reports for one copy.
@@ -130,7 +133,9 @@ class NodeLoop:
         roles: Roles | None = None,
         flow_control: FlowControl | None = None,
         streams: NodeStreams | None = None,
+        find_socket_problem: Callable[[], str] = str,
     ) -> None:
+        self._find_socket_problem = find_socket_problem
         self._roles = roles
         self.machine = machine
         self.log = log
@@ -436,13 +441,14 @@ class NodeLoop:
         This helps an operator who started the node with a wrong endpoint, or before its directory.
         """
         now = self.now()
+        silence_ms = max(SILENCE_MS, 3 * self.machine.config.heartbeat_ms)
         # This process was itself stalled, so the directory's messages may simply be unread. Restart
         # the timeout.
-        if now - self._awake_ms >= SILENCE_MS:
+        if now - self._awake_ms >= silence_ms:
             self._last_seen_ms = dict.fromkeys(self._last_seen_ms, now)
         self._awake_ms = now
         for peer, last_seen_ms in self._last_seen_ms.items():
-            if now - last_seen_ms >= SILENCE_MS:
+            if now - last_seen_ms >= silence_ms:
                 warning = (
                     "the directory is not responding: check node.directories and its #KEY, and "
                     "that the directory can reach node.advertise. Addresses of standbys belong "
@@ -459,6 +465,9 @@ class NodeLoop:
         """Flush outputs and step storage I/O completions, which are immediate for memory."""
         for _ in range(IO_ROUNDS_MAX):
             self.driver.flush()
+            if change := self._detector.writes.find_change():
+                self._change_writability(change)
+                continue
             completions = self._storage_io.poll()
             if not completions:
                 return
@@ -468,6 +477,14 @@ class NodeLoop:
                 if not self._detector.consume_probe_result(completion):
                     self.step(completion)
         self.driver.flush()
+
+    def _change_writability(self, change: events.WritabilityChanged) -> None:
+        if change.is_writable:
+            self.log.info("the disk accepts writes again")
+        else:
+            reason = self._detector.writes.refusals[DISK]
+            self.log.warning("the disk refuses writes: continuing without it", reason=reason)
+        self.step(change)
 
     def _on_message(self, source: Peer, message: Any) -> None:
         if type(message) not in HANDLERS:
@@ -623,7 +640,9 @@ class NodeLoop:
         leader = self._wire.leader if isinstance(self._wire, LeaderWire) else ""
         silent = self._detector.list_silent_servers(leader)
         links = [f"node {self.machine.config.name} <-> {server}" for server in silent]
-        return merge_counters(counters, self._wire.counters) | make_link_counters(links)
+        problems = [self._find_socket_problem(), self._detector.find_resource_problem()]
+        merged = merge_counters(counters, self._wire.counters)
+        return merged | make_link_counters(links) | make_problem_counters(problems)
 
     def _add_process_counters_to_status(self, ready: Ready) -> Ready:
         counters = tuple(sorted(self.collect_counters().items()))

@@ -151,6 +151,13 @@ class ChaosCluster(LocalCluster):
         """
         return self._inject_storage_fault("full", name, seen_by)
 
+    def write_protect_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
+        """Fail each write and delete on a process's disk or a shared store with EROFS.
+
+        Reads succeed, as on a file system that an error has made read-only.
+        """
+        return self._inject_storage_fault("protect", name, seen_by)
+
     def exhaust(self, name: str, resource: str) -> InjectedFault:
         """Let a process get no more `files`, `memory` or `threads` than it has now.
 

@@ -1,4 +1,4 @@
-"""Slow, hung and full storage for one process, simulated by wrapping `os`, S3 and LMDB calls."""
+"""Storage faults for one process, simulated by wrapping `os`, S3 and LMDB calls."""
 
 from __future__ import annotations
 
@@ -40,6 +40,12 @@ METADATA_CALLS: Final = (
     "ftruncate",
     "statvfs",
 )
+CHANGING_CALLS: Final = (
+    *WRITE_CALLS,
+    *("fsync", "fdatasync", "create", "rename", "replace", "link", "unlink", "ftruncate"),
+)
+"""The calls that write-protected storage refuses. `create` is an `open` for writing."""
+WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 RECHECK_S: Final = 5.0
 """The longest time for which a hung call waits before it reads the rules again."""
 
@@ -79,9 +85,10 @@ class StorageFaults:
 
         @contextmanager
         def request_with_faults(files: BucketFiles, verb: str, name: str = "") -> Iterator[None]:
-            call = "write" if verb == "writing" and ".blocks" in name else "read"
+            call = {"writing": "create", "deleting": "unlink"}.get(verb, "read")
+            call = "write" if call == "create" and ".blocks" in name else call
             with translate_os_errors(f"{verb} {name}"):
-                self._apply_faults(call, files.directory)
+                self._apply_faults(call, files.directory, is_delayed=True)
             with real(files, verb, name):
                 yield
 
@@ -91,18 +98,19 @@ class StorageFaults:
         @wraps(real)
         def call_with_faults(*arguments: Any, **options: Any) -> Any:
             if arguments:
-                self._apply_faults(call, arguments[0])
+                is_for_writing = call == "open" and arguments[1:] and arguments[1] & WRITE_FLAGS
+                self._apply_faults("create" if is_for_writing else call, arguments[0])
             return real(*arguments, **options)
 
         return call_with_faults
 
-    def _apply_faults(self, call: str, file: Any) -> None:
+    def _apply_faults(self, call: str, file: Any, *, is_delayed: bool = False) -> None:
         started = monotonic()
         while True:
             version = self._rules.version
             rules = self._matching_rules(file)
             kinds = {rule.kind for rule in rules}
-            delay = sum(rule.value for rule in rules if call in DATA_CALLS)
+            delay = sum(rule.value for rule in rules if is_delayed or call in DATA_CALLS)
             remaining = started + delay - monotonic()
             if "hang" in kinds:
                 self._rules.wait_for_change(version, RECHECK_S)
@@ -110,6 +118,8 @@ class StorageFaults:
                 self._rules.wait_for_change(version, remaining)
             elif "full" in kinds and call in WRITE_CALLS:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            elif "protect" in kinds and call in CHANGING_CALLS:
+                raise OSError(errno.EROFS, os.strerror(errno.EROFS))
             else:
                 return
 
@@ -117,7 +127,7 @@ class StorageFaults:
         rules = [
             rule
             for rule in self._rules.list_rules_for_source(self._name)
-            if rule.kind in ("slow", "hang", "full")
+            if rule.kind in ("slow", "hang", "full", "protect")
         ]
         if rules:
             with suppress(OSError, TypeError):  # the wrapped call will raise the same error

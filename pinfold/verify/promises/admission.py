@@ -47,7 +47,11 @@ def _list_open_nodes(step: Step, spec: commands.Spec) -> list[Node]:
 def _is_open(step: Step, node: Node, spec: commands.Spec) -> bool:
     state = step.before
     link = get_link(state, node.name)
-    if not is_in_service(state, node.name) or link.symptoms or count_withheld_slots(link):
+    if (
+        not is_in_service(state, node.name)
+        or link.symptoms
+        or count_withheld_slots(state, node.name)
+    ):
         return False
     if step.is_near_copy_limit(state, node.name) or (spec.members and not link.run_slots):
         return False
@@ -259,6 +263,8 @@ def check_put_evicts_no_more_than_needed(step: Step) -> None:
     if not copies or len(copies) != len(victims) or step.is_near_copy_limit(state, copies[0].node):
         return
     node = copies[0].node
+    if node in state.stranded:  # the watermarks apply to its memory alone
+        return
     capacity = step.find_capacity(state, node)
     taken = count_unfreed_slots(state, node) + spec.slots
     if state.links[node].symptoms:  # a hung transfer can keep freed slots in use

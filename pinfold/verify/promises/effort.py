@@ -212,7 +212,7 @@ def check_no_tick_without_work(step: Step) -> None:
 
 def _may_be_above_watermark(step: Step, copy: Copy) -> bool:
     state = step.after
-    if copy.store or step.is_near_copy_limit(state, copy.node):
+    if copy.store or step.is_near_copy_limit(state, copy.node) or copy.node in state.stranded:
         return True
     high = min(step.config.high, SPILL_HIGH) if step.config.spill else step.config.high
     return state.used[copy.node] * 1000 > high * step.find_capacity(state, copy.node)

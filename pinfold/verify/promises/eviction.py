@@ -61,6 +61,18 @@ def check_viewed_group_is_not_evicted(step: Step) -> None:
             require(not is_viewed or is_drained, "EVICT-2", "a viewed group is evicted")
 
 
+@on_change()
+def check_stranded_copy_is_not_evicted(step: Step) -> None:
+    """EVICT-1: no copy is evicted for space from a disk that cannot delete it."""
+    for victim in _list_evicted_for_space(step):
+        (copy, *others) = step.before.copies[victim.id]
+        disks = [state.stranded.get(copy.node) for state in (step.before, step.after)]
+        is_known = all(disk is not None and disk.after is None for disk in disks)
+        if is_known and not others and not _may_evict_for_other_limit(step):
+            is_on_disk = all(records.is_stranded(each, copy) for each in (step.before, step.after))
+            require(not is_on_disk, "EVICT-1", "{} is evicted in vain", copy.id)
+
+
 def _list_evicted_for_space(step: Step) -> list[Group]:
     if step.session:
         return []
@@ -149,6 +161,8 @@ def _list_nodes_short_of_slots(step: Step, victims: list[Group]) -> list[NodeNam
 def _is_limited_by_slots(step: Step, node: NodeName) -> bool:
     before, after = step.before, step.after
     if step.is_near_copy_limit(before, node) or step.is_near_copy_limit(after, node):
+        return False
+    if node in before.stranded or node in after.stranded:
         return False
     return after.nodes[node].alive and not get_link(after, node).symptoms
 
@@ -264,7 +278,7 @@ def check_shrunk_location_is_evicted(step: Step) -> None:
         is_last_replica = [copy.role for copy in readable] == [REPLICA]
         if is_last_replica or step.before.groups.get(group.id) is not group:
             continue
-        for copy in readable:
+        for copy in [each for each in readable if not records.is_stranded(state, each)]:
             staying = state.used[copy.node] - state.leaving.get(copy.node, 0)
             is_over = copy.node in state.shrunk and staying > step.find_capacity(state, copy.node)
             require(not is_over, "CAP-2", "{} stays above its capacity", copy.node)

@@ -14,6 +14,7 @@ from pinfold.verify.promises.records import (
     get_group_of,
     get_link,
     get_usage,
+    is_awaited,
     is_readable,
     is_spared,
     list_copies_at,
@@ -29,11 +30,12 @@ on_heartbeat = RuleSet[Step]()
 
 @on_node_message(reports.Heartbeat)
 def check_heartbeat_renews_or_ends_lease(step: Step) -> None:
-    """LEASE-2, ANSWER-1: a last heartbeat ends a lease. Any other renews it, and is answered."""
+    """LEASE-2, ANSWER-1, QUERY-2: a last heartbeat is a clean stop. Any other renews the lease."""
     state = step.after
     name = step.event.node
     if step.event.last:
         require(not state.nodes[name].alive, "LEASE-2", "a last heartbeat ends no lease")
+        require(state.nodes[name].stopped, "QUERY-2", "a clean stop looks like a failure")
         return
     responses = step.list_sent(orders.HeartbeatSeen)
     require(len(responses) == 1, "ANSWER-1", "a heartbeat gets no response")
@@ -66,6 +68,7 @@ def check_flush_gets_its_space(step: Step) -> None:
     for copy in list_copies_at(step.before, step.event.node):
         group = get_group_of(step.before, copy)
         is_owner = copy.role is AUTHORITATIVE and not copy.absent
+        is_owner = is_owner and copy.node not in step.after.stranded
         if is_owner and group.state is LOCAL and not is_spared(step.after, group.id):
             require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
 
@@ -103,7 +106,11 @@ def check_new_capacity_starts_work(step: Step) -> None:
     name = step.event.node
     has_closed_view = not set(before.viewed.get(name, ())) <= set(step.event.viewed)
     has_news = step.ready.persist or step.event.reads or has_closed_view
-    if count_withheld_slots(get_link(before, name)) != count_withheld_slots(after.links[name]):
+    if name in before.stranded or name in after.stranded:
+        was_refusing = name in before.stranded and before.stranded[name].memory_slots >= 0
+        is_noticed = after.alarm_at <= step.now or was_refusing is (step.event.memory_slots >= 0)
+        require(is_noticed, "CAP-2", "the change of the disk of {} starts no work", name)
+    elif count_withheld_slots(before, name) != count_withheld_slots(after, name):
         is_noticed = after.alarm_at <= step.now and not after.futile_visits
         require(is_noticed, "CAP-2", "the new capacity of {} starts no work", name)
     elif not (has_news or before.read_rates or before.deferred):
@@ -124,11 +131,14 @@ def check_running_scan_is_not_repeated(step: Step) -> None:
 
 @on_heartbeat()
 def check_heartbeat_is_recorded(step: Step) -> None:
-    """QUERY-2: the directory keeps what a node last reported about itself."""
+    """QUERY-2, CAP-2: the directory keeps what a node last reported about itself."""
     link = step.after.links[step.event.node]
     names = "tiers", "stuck", "symptoms", "demands", "erased"
     wrong = list_differing_fields(link, step.event, names)
     require(not wrong, "QUERY-2", "a heartbeat's {} are ignored", wrong)
+    disk = step.after.stranded.get(step.event.node)
+    memory_slots = -1 if disk is None else disk.memory_slots
+    require(memory_slots == step.event.memory_slots, "CAP-2", "the state of a disk is ignored")
 
 
 @on_heartbeat()
@@ -144,8 +154,8 @@ def check_response_has_facts_and_limits(step: Step) -> None:
 
 @on_heartbeat()
 def check_inventory_is_requested_when_needed(step: Step) -> None:
-    """INV-1: the directory asks for an inventory exactly if it has none, or an order seems lost."""
-    is_needed = _lacks_inventory(step) or _has_lost_order(step)
+    """INV-1: an inventory is requested if none is there, an order seems lost, or a purge waits."""
+    is_needed = _lacks_inventory(step) or _has_lost_order(step) or _is_inventory_awaited(step)
     require(step.answer.inventory == is_needed, "INV-1", "{} gets {}", step.event, step.answer)
 
 
@@ -166,6 +176,17 @@ def _lacks_inventory(step: Step) -> bool:
     name = step.event.node
     has_one = get_link(step.before, name).ready or name in step.before.comparing
     return not has_one or step.event.term != step.after.meta.term
+
+
+def _is_inventory_awaited(step: Step) -> bool:
+    """Return whether a purge or a drain cannot end until a node lists its copies again."""
+    state = step.after
+    name = step.event.node
+    is_outdated = state.links[name].has_unknown_copies or (
+        name in state.marks and is_awaited(state, name)
+    )
+    is_waiting = state.nodes[name].draining or any(not each.gone for each in state.purges.values())
+    return is_outdated and is_waiting and name not in state.comparing
 
 
 def _has_lost_order(step: Step) -> bool:

@@ -206,7 +206,13 @@ def check_registration_is_recorded(step: Step) -> None:
     state = step.after
     if node := _find_registered_node(step):
         wrong = list_differing_fields(node, step.event, REGISTERED_FIELDS)
-        require(not wrong and not node.retired, "ORDER-1", "{} is recorded as {}", step.event, node)
+        require(
+            not (wrong or node.retired or node.stopped),
+            "ORDER-1",
+            "{} is recorded as {}",
+            step.event,
+            node,
+        )
         old = step.before.nodes.get(node.name)
         if not (old and old.alive):
             require(state.links[node.name].tiers == step.event.tiers, "ORDER-1", "old tiers count")

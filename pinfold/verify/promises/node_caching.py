@@ -122,7 +122,7 @@ def _list_with_spare_file(state: NodeState, tier: Tier) -> list[CopyId]:
     return [
         key
         for key in state.lru[tier]
-        if (key, tier) not in state.guard_counts
+        if (key, tier) not in state.guard_counts and not state.unwritable_tiers
         if sorted(place.stage for place in state.copies[key].places)
         == [Stage.VERIFIED, Stage.SPARE]
     ]
@@ -190,7 +190,8 @@ def _can_make_space(step: NodeStep, tier: Tier, copy: Copy) -> bool:
     if not is_cache or not _is_small_enough(step.get_room(tier), copy):
         return False
     running = {op.copy for op in state.ops.values() if op.job in step.before.ops}
-    is_demoting = any(move.source is tier and move.copy in running for move in state.moves.values())
+    moves = [move for move in state.moves.values() if move.target not in state.unwritable_tiers]
+    is_demoting = any(move.source is tier and move.copy in running for move in moves)
     return is_demoting or (_can_start_move(step) and bool(_list_demotable(step, tier)))
 
 
@@ -213,6 +214,8 @@ def _could_be_promoted(step: NodeStep, key: CopyId) -> bool:
     fastest = step.config.tiers[0]
     copy = state.copies.get(key)
     if copy is None or len(copy.places) > 1 or find_tier(copy) in (None, fastest.tier):
+        return False
+    if find_tier(copy) in state.unwritable_tiers:
         return False
     is_locked = any(guard.stay for guard in state.guards.values())
     if is_locked or step.before.admission_queue or step.before.surplus or not step.config.promote:

@@ -260,7 +260,8 @@ def _list_causes_at_start(step: NodeStep, order: Any) -> list[Reason]:
     state = step.after
     if obstacle := _find_obstacle(step.config, state, order):
         return [obstacle]
-    pools = [pool for tier, pool in state.slots.items() if tier not in state.lost_tiers]
+    closed = state.lost_tiers + state.unwritable_tiers
+    pools = [pool for tier, pool in state.slots.items() if tier not in closed]
     is_full = all(pool.free_slots < order.spec.slots for pool in pools)
     # A node for one tenant may have space only in DRAM, which is closed to the others.
     return [Reason.NO_SPACE] if is_full or step.config.tenant else []

@@ -23,7 +23,7 @@ from pinfold.verify.promises.rules import require
 def check_copy_that_fits_is_flushed(step: NodeStep) -> None:
     """FLUSH-1: a memory-only copy is written or queued, unless the disk has no space for it."""
     state = step.after
-    if state.flush_queue is None or Tier.SSD not in state.slots:
+    if state.flush_queue is None or Tier.SSD not in state.slots or state.unwritable_tiers:
         return
     for copy in state.copies.values():
         if _is_owed(step, copy) and copy.id not in state.flush_queue:
@@ -175,7 +175,7 @@ def _list_unsaved(step: NodeStep) -> list[Copy]:
     """Return the copies that are only in one memory tier, and would fit on the empty disk."""
     state = step.after
     disk = step.config.tiers[-1]
-    if disk.slab or disk.tier in state.lost_tiers:
+    if disk.slab or disk.tier in state.lost_tiers + state.unwritable_tiers:
         return []
     usable = disk.slots - state.shortfall.get(disk.tier, 0)
     return [

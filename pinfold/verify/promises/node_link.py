@@ -173,6 +173,7 @@ def _has_news_about_space(step: NodeStep) -> bool:
     return (
         before.shortfall != after.shortfall
         or before.lost_tiers != after.lost_tiers
+        or before.unwritable_tiers != after.unwritable_tiers
         or SpaceRequest(*after.eviction_request).id > SpaceRequest(*before.eviction_request).id
         or any(
             pool.quarantined != before.slots[tier].quarantined for tier, pool in after.slots.items()

@@ -110,6 +110,17 @@ def check_reported_space_is_true(step: NodeStep) -> None:
     require(first.tiers == fills, "CAP-1", "{} are not {}", first.tiers, fills)
 
 
+@on_active_node(reports.Heartbeat)
+def check_unwritable_disk_is_reported(step: NodeStep) -> None:
+    """CAP-1: exactly while its disk refuses writes, a node offers no more than its memory."""
+    state = step.after
+    closed = state.unwritable_tiers + state.lost_tiers
+    memory = sum(pool.capacity for tier, pool in state.slots.items() if tier not in closed)
+    for heartbeat in step.list_sent(reports.Heartbeat):
+        allowed = range(memory + 1) if state.unwritable_tiers else [-1]
+        require(heartbeat.memory_slots in allowed, "CAP-1", "{} misstates its memory", heartbeat)
+
+
 def _measure_tier(step: NodeStep, room: TierRoom) -> reports.TierFill:
     state = step.after
     config = step.config

@@ -19,7 +19,7 @@ from pinfold.verify.promises.rules import require
 
 def can_take(step: NodeStep, state: NodeState, tier: Tier, spec: Spec) -> bool:
     """Return whether a tier is open to a group, and has free slots for its blocks."""
-    if tier not in state.slots or tier in state.lost_tiers:
+    if tier not in state.slots or tier in state.lost_tiers + state.unwritable_tiers:
         return False
     is_foreign = tier is Tier.DRAM and step.config.tenant not in ("", spec.key.tenant)
     return not is_foreign and spec.slots <= state.slots[tier].free_slots
@@ -47,6 +47,18 @@ def check_copy_gets_requested_tier(step: NodeStep) -> None:
     if not before.admission_queue and can_take(step, before, order.tier, order.spec):
         tiers = [place.instance.tier for place in copy.places]
         require(tiers == [order.tier], "TIER-1", "{} is not placed", order)
+
+
+@on_active_node()
+def check_unwritable_tier_is_left_alone(step: NodeStep) -> None:
+    """TIER-1: a tier that refuses writes gets no new file, and no copy moves into or out of it."""
+    for tier in step.after.unwritable_tiers:
+        for old, new in step.changed_copies:
+            is_new = new and find_stage(new, tier) is Stage.FILLING
+            is_new = is_new and not (old and find_stage(old, tier) is not None)
+            require(not is_new, "TIER-1", "{} is written to a tier that refuses it", new)
+        for move in step.started_moves:
+            require(tier not in (move.source, move.target), "TIER-1", "{} starts", move)
 
 
 @on_active_node()

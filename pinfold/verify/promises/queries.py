@@ -214,6 +214,7 @@ def check_status_describes_nodes(step: Step) -> None:
             continue
         link = get_link(state, node.name)
         symptoms = list(_iter_symptoms(state, node.name))
+        is_drained = node.draining and not state.copies_at.get(node.name)
         wrong = list_wrong_fields(
             line,
             address=node.address,
@@ -221,9 +222,10 @@ def check_status_describes_nodes(step: Step) -> None:
             alive=node.alive,
             ready=link.ready and not is_stopping(link) and (Part.INBOUND, "") not in symptoms,
             draining=node.draining,
+            stopped=not node.alive and (node.stopped or node.retired or is_drained),
             store=False,
             capacity=node.capacity,
-            quarantined=count_withheld_slots(link),
+            quarantined=count_withheld_slots(state, node.name),
             tiers=link.tiers,
             stuck=() if step.tenant else link.stuck,
         )

@@ -19,6 +19,7 @@ from pinfold.core.ids import (
     EVICTED,
     EVICTING,
     FREEING,
+    INCOMING,
     LOCAL,
     REPLICA,
     GroupId,
@@ -120,9 +121,25 @@ def count_unfreed_slots(state: DirectoryState, location: NodeName) -> int:
     return sum(copy.slots for copy in list_copies_at(state, location) if copy.role is not FREEING)
 
 
-def count_withheld_slots(link: NodeLink) -> int:
-    """Return the slots that a node has reported as unusable."""
-    return sum(fill.quarantined + fill.short + fill.overhead for fill in link.tiers)
+def count_withheld_slots(state: DirectoryState, name: NodeName) -> int:
+    """Return the slots that a node has reported as unusable, or that its disk cannot fill."""
+    fills = get_link(state, name).tiers
+    reported = sum(fill.quarantined + fill.short + fill.overhead for fill in fills)
+    disk = state.stranded.get(name)
+    if disk is None or disk.after is not None:
+        return reported
+    usable = disk.memory_slots + count_stranded_slots(state, name)
+    return max(reported, state.nodes[name].capacity - usable)
+
+
+def is_stranded(state: DirectoryState, copy: Copy) -> bool:
+    """Return whether a copy is on a disk that refuses writes, or did so until just now."""
+    is_on_disk = copy.role is not INCOMING and get_tier(state, copy) is Tier.SSD
+    return is_on_disk and copy.node in state.stranded
+
+
+def count_stranded_slots(state: DirectoryState, name: NodeName) -> int:
+    return sum(copy.slots for copy in list_copies_at(state, name) if is_stranded(state, copy))
 
 
 def is_stopping(link: NodeLink) -> bool:
@@ -145,5 +162,5 @@ def is_awaited(state: DirectoryState, location: NodeName) -> bool:
 def is_plainly_evictable(state: DirectoryState, group: Group) -> bool:
     """Return whether a group is unheld, and has a single copy, which is readable on a node."""
     copies = state.copies[group.id]
-    is_single = len(copies) == 1 and is_readable(copies[0])
+    is_single = len(copies) == 1 and is_readable(copies[0]) and not is_stranded(state, copies[0])
     return group.state is LOCAL and is_single and not is_spared(state, group.id)

@@ -529,6 +529,15 @@ def unmount_disk_or_shared_store(run: Run, node: int, tier: int, length: int) ->
         crash_node(run, node, 0)
 
 
+@set_action_name("read_only")
+def make_disk_or_shared_store_read_only(run: Run, node: int, tier: int, length: int) -> None:
+    """Make a node's disk or the shared store refuse writes and deletions temporarily."""
+    folder = _select_tier(run, node, max(tier, 1))
+    if folder is not None:
+        folder.is_read_only = True
+        _schedule_recovery(run, length, lambda: setattr(folder, "is_read_only", False))
+
+
 @set_action_name("slow_work")
 def slow_down_storage_io(run: Run, node: int, length: int) -> None:
     process = select_node_process(run, node)
@@ -679,6 +688,7 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
     redeploy: ("redeployments",),
     resize_node: ("nodes resized",),
     slow_store: ("stores slow or hung",),
+    make_disk_or_shared_store_read_only: ("writes refused by read-only folders",),
 }
 """For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 

@@ -267,6 +267,7 @@ class SimTier(MemoryTier):
         self.keeps_freed_bytes = True
         self.mark = ""
         self.is_unmounted = False
+        self.is_read_only = False
         self.unread_at_scan = 0
         self.on_device_lost: Callable[[], object] | None = None
         """If set, the device is lost, and any use calls this function to stop the process."""
@@ -282,6 +283,9 @@ class SimTier(MemoryTier):
         if self.is_unmounted:
             self._counts.increment("folders used while they were away")
             raise TierIo("there is no mark")
+        if self.is_read_only and operation in ("write", "verify", "release"):
+            self._counts.increment("writes refused by read-only folders")
+            raise TierIo("the file system is read-only")
         if self.on_device_lost is not None and operation in ("write", "verify", "load"):
             self._counts.increment("lost devices used")
             self.on_device_lost()
@@ -382,5 +386,6 @@ class SimTier(MemoryTier):
         self._faults.clear()
         self.capacity_bytes = None
         self.is_unmounted = False
+        self.is_read_only = False
         if self.on_device_lost is not None:
             self.on_device_lost()

@@ -462,5 +462,6 @@ class NodeWalk:
             events.WriterUncertain(copy.id),
             events.QuarantineLifted(rng.pick([copy.id, *state.quarantine])),
             state.spares and self._find_file(),
+            events.WritabilityChanged(Tier.SSD, is_writable=bool(state.unwritable_tiers)),
         ]
         return rng.mostly(rng.pick(usual), events.EndAsked(), events.TierWithdrawn(Tier.HBM))

@@ -116,6 +116,7 @@ class RandomNodes:
             demands=(("t", 100, 2),) if rng.flip_coin() else (),
             listing=node.stores if rng.flip_coin() else (),
             erased=meta.revision if rng.flip_coin() else 0,
+            memory_slots=rng.mostly(-1, 0, node.capacity // 2),
         )
         self._walk.step(heartbeat)
 

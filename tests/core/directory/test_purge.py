@@ -325,3 +325,16 @@ def test_purge_keeps_pinned_copy_of_unreachable_node() -> None:
     world.advance(3 * world.config.repair_ms)
     assert world.is_in_state("A", State.EVICTING)
     assert copy in world.state.pinned
+
+
+def test_purge_asks_for_the_inventory_that_it_waits_for() -> None:
+    world = DirectoryHarness()
+    world.put("A")
+    unknown = InventoryEntry(CopyId(0, 1, 9), Condition.VERIFIED, MANIFEST, Tier.SSD, 1)
+    world.send_inventory(N2, [unknown])
+    assert not world.send_heartbeat(N2).inventory
+    start_purge(world)
+    assert world.send_heartbeat(N2).inventory
+    assert not world.send_heartbeat(N1).inventory
+    world.send_inventory(N2, [])
+    assert not world.send_heartbeat(N2).inventory

@@ -9,6 +9,8 @@ from functools import partial
 from itertools import permutations
 from typing import Any, Final
 
+from pinfold.backends.tiers.executor import InlineExecutor
+from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.client.connection import Connection, build_client_config
 from pinfold.client.loop import LoopRunner
 from pinfold.core.client.state import ClientConfig, audit_client_state
@@ -16,15 +18,18 @@ from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Tier
-from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
+from pinfold.core.node import Node
+from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig, Member
 from pinfold.loops.client.future import CallFuture
+from pinfold.loops.node.health import COMPLETION_TYPES
+from pinfold.loops.node.write_monitor import WriteMonitor
 from pinfold.transport.inproc import NO_FAULTS, Faults
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import CLIENTS
 from pinfold.verify.simulator.calls.model import Fault
 from pinfold.verify.simulator.calls.prompts import NODES, STORE
 from pinfold.verify.simulator.config import Rng
-from pinfold.verify.simulator.faulty_io import Clock, FaultCounts
+from pinfold.verify.simulator.faulty_io import Clock, FaultCounts, SimTier
 from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.streams import JOBS_PER_FAULT, SimStreams
 from pinfold.verify.simulator.trace import Trace
@@ -104,6 +109,8 @@ class VirtualCluster(EmbeddedCluster):
         """The calls whose callers cancel them just as their results arrive."""
         self._deliveries = 0
         self._damaged_link = ("", "")
+        self._disks: dict[str, SimTier] = {}
+        self._write_monitors: dict[str, WriteMonitor] = {}
         directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="ttl")
         config = EmbeddedConfig(
             NODES,
@@ -118,6 +125,30 @@ class VirtualCluster(EmbeddedCluster):
         )
         super().__init__(config)
         self.settle()
+
+    def _make_storage_executor(self, name: str) -> InlineExecutor:
+        self._disks[name] = SimTier(self.counts, {})
+        tiers = {Tier.HBM: MemoryTier(), Tier.DRAM: MemoryTier(), Tier.SSD: self._disks[name]}
+        self._tiers_of = lambda _: tiers
+        self._write_monitors.pop(f"node/{name}", None)
+        return super()._make_storage_executor(name)
+
+    def _step_state_machine(self, member: Member, event: Any) -> None:
+        """Step a state machine. A node's writes are monitored as in its production loop."""
+        if not isinstance(member.machine, Node) or member.bytework is None:
+            super()._step_state_machine(member, event)
+            return
+        monitor = self._write_monitors.get(member.port.name)
+        if monitor is None:
+            monitor = WriteMonitor(member.machine, member.bytework)
+            self._write_monitors[member.port.name] = monitor
+        if type(event) not in COMPLETION_TYPES or not monitor.consume_probe_result(event):
+            self.count_step()
+            ready = member.driver.handle(event, self.now)
+            monitor.observe_state_machine_step(event, ready, self.now)
+            member.driver.flush()
+        if change := monitor.find_change():
+            self._step_state_machine(member, change)
 
     def connect(self, name: str, **settings: Any) -> Connection:
         self._connections += 1
@@ -259,6 +290,7 @@ class VirtualCluster(EmbeddedCluster):
             (Fault.CUT, partial(self._lose_messages, [*clients, *NODE_ADDRESSES])),
             (Fault.EXPIRY, partial(self._lose_messages, [*clients, DIRECTORY])),
             (Fault.EXPIRY, partial(self._cut_off, [client], [DIRECTORY])),
+            (Fault.READ_ONLY, partial(self._set_read_only, rng.pick((NODES, [name])), True)),
         ]
         if may_lose_data:
             faults.append((Fault.NODE_LOSS, partial(self.restart_node, name)))
@@ -266,6 +298,10 @@ class VirtualCluster(EmbeddedCluster):
         self.counts.increment(f"{fault.name.lower()} faults".replace("_", " "))
         self._interrupt(rng, begin)
         return fault
+
+    def _set_read_only(self, names: Sequence[str], is_read_only: bool) -> None:
+        for name in names:
+            self._disks[name].is_read_only = is_read_only
 
     def _restart_directory(self) -> None:
         self.crash_directory()
@@ -287,6 +323,7 @@ class VirtualCluster(EmbeddedCluster):
         self.advance(rng.pick((0, RECOVERY_MS // 2)))  # the faults may outlast background work
         self._interrupts.clear()
         self._damage_bytes("", "")
+        self._set_read_only(NODES, False)
         self._are_streams_hanging = False
         self._update_streams()
         self.wire.heal_all_partitions()

@@ -30,6 +30,7 @@ class Fault(Enum):
     EXPIRY = "holds may end"
     NODE_LOSS = "one node's copies and the holds on them are lost"
     EVICTION = "any key that is not held may be evicted"
+    READ_ONLY = "disks refuse writes, so calls may wait for them, but puts succeed in memory"
 
 
 class Value(NamedTuple):
@@ -100,7 +101,7 @@ class CallModel:
     @property
     def is_reliable(self) -> bool:
         """Whether a call can fail only for a documented cause, or by its timeout."""
-        return set(self.faults) <= {Fault.DELAY}
+        return set(self.faults) <= {Fault.DELAY, Fault.READ_ONLY}
 
     @property
     def may_lose_holds(self) -> bool:
@@ -238,6 +239,9 @@ class CallModel:
             causes.append("Leaving")
         if put.options.get("copies", 1) > len(NODES):
             causes.append("NodeNotReady")
+        if set(self.faults) == {Fault.READ_ONLY} and not put.options["timeout_ms"]:
+            is_excused = get_reason(put.result) in causes
+            _require(put.key, is_excused, "CALL-1", f"fails for a read-only disk: {put.result}")
         self.check_failure(put.key, put.result, causes)
 
     def on_read(self, client: str, key: Key, blocks: Sequence[int], data: Content) -> None:
