@@ -27,17 +27,26 @@ from pinfold.transport.base import (
 from pinfold.transport.channel import find_cipher
 from pinfold.transport.codec import encode_message
 from pinfold.transport.direct import Pipe, connect_tcp, connect_unix
-from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject, Welcome
+from pinfold.transport.envelope import (
+    CONTROL_TYPES,
+    VERSION,
+    Envelope,
+    LocalSocket,
+    Reject,
+    Welcome,
+)
 from pinfold.transport.interface import Connections, StreamAddress, StreamSource
 from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.links import Link, LinkState
-from pinfold.transport.local_sockets import describe_own_socket
+from pinfold.transport.local_sockets import describe_own_socket, find_connect_error, is_within_reach
 from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
 from pinfold.transport.reactor import ConnectionKey, Reactor
 from pinfold.transport.resolver import DnsLookup, Resolver
 from pinfold.transport.sockets import Dealer
 
 GREETING_MS: Final = 750
+SOCKET_CHECK_MS = 2_000
+"""How often a link tries the Unix sockets that would be better than its present path."""
 _FLUSH_POLL_MS: Final = 2
 """No event reports that a TCP peer has acknowledged the last byte."""
 
@@ -155,6 +164,10 @@ class Dialer(Reactor):
             ):
                 link.direct.is_closed = True
                 self._read_direct_socket(link, dealer, link.direct)
+            if link.state is LinkState.UP and now_ms >= link.next_socket_check_ms:
+                if self._can_open_better_socket(link) and not link.outbox.messages:
+                    self._fail_link(link, dealer, LinkState.SILENT)
+                    self._restart_handshake(link, dealer)
             self._send_hello(link, dealer, now_ms)
             if link.lookup is not None and link.state is not LinkState.UP:
                 link.lookup.refresh(now_ms)
@@ -162,6 +175,30 @@ class Dialer(Reactor):
                     dealer.connect_to(link.lookup.address)
             if now_ms - link.last_used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
                 self._drop_link(link)
+
+    def _can_open_better_socket(self, link: Link) -> bool:
+        """Try the sockets that could give a link shared memory, and record why they fail."""
+        link.next_socket_check_ms = self._now_ms + SOCKET_CHECK_MS
+        errors = [find_connect_error(target) for target in self._list_better_sockets(link)]
+        link.socket_error = errors[0] if errors and all(errors) else ""
+        return not all(errors)
+
+    def _list_better_sockets(self, link: Link) -> list[LocalSocket]:
+        if link.server_name != link.endpoint:  # a proxy is in between
+            return []
+        offered = link.offered_sockets
+        if current := link.local_socket:
+            # Only the socket file gives shared memory to another user, who also needs a key.
+            needs_file = self._key is not None and current.user != os.geteuid()
+            is_best = current.is_file or not needs_file
+            offered = () if is_best else tuple([each for each in offered if each.is_file])
+        address = strip_public_key(link.endpoint)
+        return [
+            each
+            for each in offered
+            if is_within_reach(each)
+            if Resolver.current.choose_direct_sockets(address, each.name, "")[0]
+        ]
 
     def _is_mute(self, link: Link, pipe: Pipe, now_ms: int) -> bool:
         """Return whether something other than the server seems to have accepted a direct socket."""
@@ -429,6 +466,10 @@ class Dialer(Reactor):
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:
                     self._switch_to_unix_or_tcp_socket(link, dealer, message.near)
                 link.server_name = envelope.source
+                if previous_state is not LinkState.UP:
+                    self._can_open_better_socket(link)  # the timers switch, if it can
+                else:
+                    self._follow_socket_file(link)
                 self._on_link_up(link, dealer, message, is_new=previous_state is not LinkState.UP)
                 self.store_id = self.store_id or envelope.store
                 if link.was_lost:
@@ -450,6 +491,15 @@ class Dialer(Reactor):
             return link.endpoint  # on an outgoing connection, the sender is the endpoint
         return None
 
+    def _follow_socket_file(self, link: Link) -> None:
+        """Open new streams at the server's new socket file, if it has replaced the one in use."""
+        files = [each for each in link.offered_sockets if each.is_file]
+        current = link.local_socket
+        if files and current is not None and current.is_file and current not in files:
+            link.local_socket = files[0]
+            if link.streams is not None:
+                link.streams = StreamAddress(files[0], link.streams.offer)
+
     @property
     def streams(self) -> StreamSource:
         return self
@@ -460,7 +510,7 @@ class Dialer(Reactor):
         if link is None:
             return False
         link.last_used_ms = max(link.last_used_ms, self._now_ms)
-        link.is_awaited = link.is_usable and link.state is not LinkState.UP
+        link.is_awaited = link.is_connecting
         return link.is_awaited
 
     def find_stream_address(self, node: Peer) -> StreamAddress | None:

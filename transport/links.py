@@ -57,6 +57,9 @@ class Link:
         self.offered_sockets: tuple[LocalSocket, ...] = ()
         self.local_socket: LocalSocket | None = None
         """The Unix socket to which `direct` is connected, or None."""
+        self.socket_error = ""
+        """Why a better Unix socket of a server on this host cannot be opened, or ""."""
+        self.next_socket_check_ms = 0
         self.direct_since_ms = 0
         self.expects_greeting = False
         """As `Welcome.greets_direct_sockets`."""
@@ -79,6 +82,10 @@ class Link:
     def is_usable(self) -> bool:
         """Whether the link accepts messages for sending."""
         return self.state in _USABLE_STATES
+
+    @property
+    def is_connecting(self) -> bool:
+        return self.is_usable and self.state is not LinkState.UP
 
     def on_connected(self, nonce: str, now_ms: int) -> None:
         """Start the handshake of a new connection, which replaces any earlier one."""

@@ -53,6 +53,7 @@ from pinfold.transport.queues import (
     OutgoingFrame,
 )
 from pinfold.transport.reactor import ConnectionKey
+from pinfold.transport.socket_keeper import SocketKeeper
 from pinfold.transport.sockets import NoRoute, Router
 
 _WILDCARD_PREFIXES: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
@@ -125,6 +126,7 @@ class Listener(Dialer):
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
         self._abstract_socket = describe_own_socket(unix_socket_name(self._unix_listener))
         self._socket_file: SocketFile | None = None
+        self._socket_keeper: SocketKeeper | None = None
         self._is_socket_file_paused = False
         self._tcp_listener: socket | None = None
         self._closed_listeners: dict[socket, Any] = {}
@@ -157,10 +159,34 @@ class Listener(Dialer):
         with suppress(OSError):  # peers on other hosts then use only ZeroMQ
             self.listen_on_direct_port(0)
 
-    def listen_in_folder(self, folder: Path) -> None:
-        """Also listen on a socket file, for peers in other containers. Raises OSError."""
-        self._socket_file = SocketFile(folder)
+    def listen_in_folder(
+        self, folder: Path, report: Callable[[str, str], object] = lambda _path, _problem: None
+    ) -> str:
+        """Also listen on a socket file, for peers in other containers, and return its path.
+
+        `report` is as in `SocketKeeper`. Raises OSError.
+        """
+        self._socket_keeper = SocketKeeper(folder, report)
+        self._socket_file = self._socket_keeper.first
         self._watch_listener(self._socket_file.listener)
+        return self._socket_file.description.name
+
+    @property
+    def socket_problem(self) -> str:
+        """Why the socket file that this server had is gone for now, or ""."""
+        return self._socket_keeper.problem if self._socket_keeper else ""
+
+    def _replace_socket_file(self, replacement: SocketFile) -> None:
+        """Listen on a new socket file, and tell the connected peers, whose streams need it."""
+        assert self._socket_file is not None
+        if not self._is_socket_file_paused:
+            self._selector.unregister(self._socket_file.listener.fileno())
+        self._socket_file.close()
+        self._socket_file = replacement
+        self._is_socket_file_paused = False
+        self._watch_listener(replacement.listener)
+        for inbound in self._inbound.list_links():
+            self._send_welcome(inbound.routing_id, inbound.nonce)
 
     def _watch_listener(self, listener: socket) -> None:
         self._selector.register(listener.fileno(), lambda: self._accept_direct_socket(listener))
@@ -257,6 +283,8 @@ class Listener(Dialer):
             if pipe is not None:
                 pipe.close()
         self._unix_listener.close()
+        if self._socket_keeper is not None:
+            self._socket_keeper.close()
         if self._socket_file is not None:
             self._socket_file.close()
         if self._tcp_listener is not None:
@@ -355,6 +383,8 @@ class Listener(Dialer):
         if self._key is not None and now_ms >= self._next_refresh_ms:
             self._refresh_allowlist(now_ms)
         self._answer_auth_requests()
+        if self._socket_keeper and (replacement := self._socket_keeper.take_replacement()):
+            self._replace_socket_file(replacement)
         reason = self._router.diagnose_why_accept_fails()
         if reason:
             self._record_problem(
@@ -557,12 +587,7 @@ class Listener(Dialer):
                 if inbound.direct is not None and inbound.nonce != nonce:
                     self._detach_direct_socket(inbound, inbound.direct)
                 inbound.nonce = nonce
-            nonce = "" if self.standby else nonce
-            welcome = Welcome(nonce, directories=self._directories, standby=self.standby)
-            self._offer_direct_sockets(welcome)
-            welcome.greets_direct_sockets = True
-            welcome.streams = self._make_stream_offer(inbound) if inbound else None
-            self._send_control_message(routing_id, welcome)
+            self._send_welcome(routing_id, nonce)
             return False
         if isinstance(message, KeysAsked):
             if message.version != self._allowlist.version and self._allowlist.role_of(
@@ -573,6 +598,15 @@ class Listener(Dialer):
                 )
             return False
         return True
+
+    def _send_welcome(self, routing_id: bytes, nonce: str) -> None:
+        inbound = self._inbound.find_by_routing_id(routing_id)
+        nonce = "" if self.standby else nonce
+        welcome = Welcome(nonce, directories=self._directories, standby=self.standby)
+        self._offer_direct_sockets(welcome)
+        welcome.greets_direct_sockets = True
+        welcome.streams = self._make_stream_offer(inbound) if inbound else None
+        self._send_control_message(routing_id, welcome)
 
     def _on_peer_error(self, connection: ConnectionKey, error: PeerError) -> None:
         if isinstance(connection, str):

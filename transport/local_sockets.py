@@ -83,6 +83,22 @@ def connect_to_owner(sock: socket.socket, target: LocalSocket) -> None:
         raise impostor
 
 
+def is_within_reach(target: LocalSocket) -> bool:
+    """Return whether a socket is a file on this host, or is in this network namespace."""
+    is_visible = target.is_file or target.inode == _identify_namespace("net")
+    return is_visible and target.host == read_host_id()
+
+
+def find_connect_error(target: LocalSocket) -> str:
+    """Connect to a server's socket and hang up. Return the path with the error, or ""."""
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+            connect_to_owner(probe, target)
+    except OSError as error:
+        return f"cannot open {target.name!r}: {error.strerror}"
+    return ""
+
+
 class SocketFile:
     """A listening socket in a folder that only this user can write. Raises OSError.
 
@@ -90,12 +106,14 @@ class SocketFile:
     """
 
     def __init__(self, folder: Path) -> None:
+        # A peer in a container has only the folder itself, so its path must not lead elsewhere.
+        self.folder = folder = _remove_parent_references(folder)
         _prepare_folder(folder)
         # If hosts share the folder, the sockets of the others would look stale.
         prefix = f"pinfold-{read_host_id()[:8]}-"
         for each in folder.glob(f"{prefix}*.sock"):
             _remove_if_stale(each)
-        self._path = folder.absolute() / f"{prefix}{os.urandom(8).hex()}.sock"
+        self._path = folder / f"{prefix}{os.urandom(8).hex()}.sock"
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         with ExitStack() as on_failure:
             on_failure.callback(self.close)
@@ -109,10 +127,22 @@ class SocketFile:
             self.description = describe_own_socket(str(self._path))
             on_failure.pop_all()
 
+    def is_in_place(self) -> bool:
+        """Return whether the path still leads to this socket."""
+        with suppress(OSError):
+            return _identify_file(str(self._path)) == self.description.inode
+        return False
+
     def close(self) -> None:
         with suppress(OSError):
             self._path.unlink()
         self.listener.close()
+
+
+def _remove_parent_references(folder: Path) -> Path:
+    """Return an absolute path without `..`. A symbolic link stays, unless a `..` depends on it."""
+    shortened = Path(os.path.abspath(folder))
+    return shortened if shortened.resolve() == folder.resolve() else folder.resolve()
 
 
 def _prepare_folder(folder: Path) -> None:

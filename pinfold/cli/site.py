@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,8 @@ from pinfold.settings.site import (
 )
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.transport.keys import DIRECTORY, strip_public_key
+
+FOLDER_MODE = 0o711
 
 
 @click.command("site")
@@ -111,6 +114,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         raise ConfigError("a cell with standbys needs etcd: pass --etcd URL,...")
     if previous and cells.keys() - previous:
         _save_limits(cli, folder, previous)
+    _create_folder(folder)
     created = [make_key(folder, role) for role in roles if not key_file_path(folder, role).exists()]
     allowed = read_allowlist(folder / ALLOWLIST_NAME).values()
     if is_new and len(names := list_tenants(allowed)) == 1 and config.settings.node.share:
@@ -134,6 +138,13 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         publish_new_keys(CliContext(file=str(file)), added)
     document = {"config": str(file), "cells": cells, "key": public, "created": created}
     cli.print_result(document, lambda: list(map(str, [file, folder / CELLS_NAME, *created])))
+
+
+def _create_folder(folder: Path) -> None:
+    """Let other users reach the sockets in a new site's folder. Its key files are private."""
+    with suppress(OSError):  # the folder exists, or writing the first key will report the error
+        folder.mkdir(FOLDER_MODE, parents=True)
+        folder.chmod(FOLDER_MODE)  # the umask may exclude the engines' users
 
 
 def _save_limits(cli: CliContext, folder: Path, cells: Cells) -> None:

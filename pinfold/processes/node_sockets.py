@@ -15,6 +15,8 @@ from pinfold.transport.base import CannotBind
 from pinfold.transport.keys import strip_public_key
 from pinfold.transport.zmq import ServerWire
 
+NO_SHARED_MEMORY = "engines in other containers get no shared memory"
+
 
 def check_advertised_address(address: str, settings: Settings, log: Log) -> None:
     """Raise ConfigError if the node would advertise loopback to another host."""
@@ -53,11 +55,18 @@ def open_socket_folder(wire: ServerWire, settings: Settings, log: Log) -> None:
     if not name:
         return
     folder = Path(settings.site.folder, expanduser(name))
+
+    def report(path: str, problem: str) -> None:
+        if problem:
+            log.warning(NO_SHARED_MEMORY, reason=problem)
+        else:
+            log.warning("the socket file was deleted: listening on a new one", socket=path)
+
     try:
-        wire.listen_in_folder(folder)
+        log.info("listening for engines on this host", socket=wire.listen_in_folder(folder, report))
     except OSError as error:
         problem = f"cannot use {folder} as node.socket_folder: {error.strerror}"
         # A site's default must not stop a node whose configuration folder is read-only.
         if not (settings.site.folder and name == SOCKETS_NAME):
             raise CannotBind(problem) from None
-        log.warning("engines in other containers get no shared memory", reason=problem)
+        log.warning(NO_SHARED_MEMORY, reason=problem)

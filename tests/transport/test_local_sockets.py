@@ -3,11 +3,13 @@
 import os
 import socket
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from attrs import evolve
 
 from pinfold.backends.tiers.dram import DramTier
+from pinfold.loops.client.fallbacks import FallbackLog
 from pinfold.transport.direct import connect_unix, listen_unix, unix_socket_name
 from pinfold.transport.local_sockets import SocketFile, describe_own_socket
 from pinfold.transport.zmq import ClientWire, ServerWire
@@ -120,3 +122,62 @@ def test_directory_knows_a_node_only_by_its_new_address(wires):
     ((source, _),) = poll_until(directory, node, until=bool)
     assert source == node.address
     poll_until(directory, node, until=lambda _: directory.find_link(old_address) is None)
+
+
+@pytest.fixture
+def quick_checks(monkeypatch):
+    monkeypatch.setattr("pinfold.transport.socket_keeper.CHECK_S", 0.01)
+    monkeypatch.setattr("pinfold.transport.dialer.SOCKET_CHECK_MS", 10)
+
+
+@on_one_host
+@pytest.mark.usefixtures("quick_checks")
+def test_deleted_folder_is_replaced_and_peers_learn_of_it(wires, memory, tmp_path):
+    server = wires(ServerWire, memory=memory)
+    client = wires(ClientWire, "client/a")
+    folder = tmp_path / "parent" / "sockets"
+    reports = []
+    old = server.listen_in_folder(folder, lambda *report: reports.append(report))
+    exchange_messages(client, server)
+    link = client.find_link(server.address)
+    folder.parent.rename(tmp_path / "away")
+    poll_until(client, server, until=lambda _: link.local_socket.name != old and reports)
+    assert reports == [(link.local_socket.name, "")]
+    assert can_connect(link.local_socket)
+
+    folder.chmod(0o777)
+    os.unlink(link.local_socket.name)
+    poll_until(server, until=lambda _: "another user can write" in server.socket_problem)
+    folder.chmod(0o755)
+    poll_until(server, until=lambda _: len(reports) == 3)
+    assert not server.socket_problem
+
+
+@on_one_host
+@pytest.mark.usefixtures("quick_checks")
+def test_client_logs_its_fallback_once_and_returns(wires, memory, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("pinfold.transport.socket_keeper.CHECK_S", 1_000)
+    server = wires(ServerWire, memory=memory)
+    server._abstract_socket = evolve(server._abstract_socket, inode="another namespace")
+    client = wires(ClientWire, "client/a")
+    path = server.listen_in_folder(tmp_path / "sockets")
+    (tmp_path / "sockets").rename(tmp_path / "away")
+    log = FallbackLog(client)
+    for _ in range(3):
+        log.on_transfer(server.address)
+        exchange_messages(client, server)
+        log.check()
+    (line,) = caplog.messages
+    assert f"'{path}': No such file" in line
+    assert server.address not in client.shared
+    (tmp_path / "away").rename(tmp_path / "sockets")
+    poll_until(client, server, until=lambda _: server.address in client.shared)
+    exchange_messages(client, server)
+
+
+def test_socket_path_does_not_lead_through_another_folder(tmp_path, monkeypatch):
+    (tmp_path / "work").mkdir()
+    (tmp_path / "link").symlink_to(tmp_path)
+    monkeypatch.chdir(tmp_path / "work")
+    with closing(SocketFile(Path("../link/sockets"))) as file:
+        assert Path(file.description.name).parent == tmp_path / "link" / "sockets"

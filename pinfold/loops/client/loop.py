@@ -43,6 +43,7 @@ from pinfold.core.events import ClientMessage, PeerReturned, Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Peer
 from pinfold.core.requests import Blocks, HaveRead, Read, Write
+from pinfold.loops.client.fallbacks import FallbackLog
 from pinfold.loops.client.future import CallFailed as CallFailed
 from pinfold.loops.client.future import CallFuture as CallFuture
 from pinfold.loops.client.future import ConnectionEnded as ConnectionEnded
@@ -124,6 +125,7 @@ class ClientLoop(CallSubmitter):
         """None unless the transport has streams."""
         self._links: LinkDetector | None = None
         """None unless the transport has connections."""
+        self._fallbacks: FallbackLog | None = None
         self._callers: dict[Any, Caller] = {}
         self._key_refusals: dict[str, Refusal] = {}
         """Each directory's refusal of the access key, since the last message from a directory."""
@@ -149,6 +151,7 @@ class ClientLoop(CallSubmitter):
             self.use_streams(transport.streams, ThreadWorkers(transport.wake), warn)
         if transport.connections is not None:
             self._links = LinkDetector(self.machine)
+            self._fallbacks = FallbackLog(transport.connections)
         self.driver = make_driver(self.machine, wire=self, replies=self)
 
     def detect_broken_links(self, warn: Callable[..., object]) -> None:
@@ -352,6 +355,8 @@ class ClientLoop(CallSubmitter):
         if driver.alarm is not None and driver.alarm <= clock_ms():
             driver.handle(Tick(), clock_ms())
         self._flush()
+        if self._fallbacks:
+            self._fallbacks.check()
         if received:
             self._rejected_by.clear()
         for problem in self._wire.take_problems():
@@ -508,6 +513,8 @@ class ClientLoop(CallSubmitter):
 
         An unserializable value fails only the call that supplied it, and the loop continues.
         """
+        if self._fallbacks and type(message) in (Read, Write):
+            self._fallbacks.on_transfer(target)
         try:
             traced = self._attach_trace(message) if self._spans else message
             if self._streams is None or type(message) not in (Read, Write):
