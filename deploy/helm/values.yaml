@@ -77,7 +77,7 @@ nodes:
   storageClassName: ""
   resources: {requests: {cpu: "2", memory: auto, ephemeral-storage: auto}, limits: {memory: auto}} # `auto` follows the tiers
   nodeSelector: {}
-  tolerations: []
+  tolerations: [] # with shareWith or perHost, nodes also tolerate the taint nvidia.com/gpu
   affinity: {}
   topologySpreadConstraints: [] # by default, nodes spread over hosts
   priorityClassName: ""

@@ -24,6 +24,7 @@ from pinfold.core.limits import TenantLimits
 from pinfold.processes.serving import ProcessHost, is_reachable_from_other_hosts, run_server
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
+from pinfold.processes.wildcards import widen_wildcards
 from pinfold.settings import Settings
 from pinfold.settings.cells import Cells
 from pinfold.settings.keys import key_file_path
@@ -72,8 +73,8 @@ def _load_settings(
 ) -> Settings:
     """Return a server's settings. In a site, `derive` finds its cell and further defaults."""
     if not cli.config.settings.site.folder:
-        return cli.cell_settings
-    return cli.load_config(*derive(cli.config, cli.list_cells())).settings
+        return widen_wildcards(cli.cell_settings)
+    return widen_wildcards(cli.load_config(*derive(cli.config, cli.list_cells())).settings)
 
 
 @click.command("directory")
@@ -249,7 +250,7 @@ def run_up_command(
 
                 url = stack.enter_context(
                     MetricsEndpoint(
-                        config.settings.directory.metrics,
+                        widen_wildcards(config.settings).directory.metrics,
                         cluster.figures,
                         lambda process: process.split("/")[1] if cells else "",
                     )

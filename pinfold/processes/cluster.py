@@ -35,6 +35,7 @@ from pinfold.metrics import DIRECTORY, ProcessCounters
 from pinfold.processes import local_etcd, probe
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.keys import key_file_path, make_cluster_keys
+from pinfold.settings.schema import NodeSettings
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
 from pinfold.system.clock import monotonic
@@ -281,7 +282,7 @@ class LocalCluster:
                 self._send_signal(member, signal.SIGCONT)
                 self._send_signal(member, signal.SIGKILL if self._is_temporary else signal.SIGTERM)
             for member in members:
-                self._wait_for_exit(member, self.options.stop_ms)
+                self._wait_for_exit(member, self._get_stop_timeout_ms())
         if self._parent_pipe is not None:
             os.close(self._parent_pipe[0])
             os.close(self._parent_pipe[1])
@@ -301,7 +302,7 @@ class LocalCluster:
         member = self._get_running_process(name)
         self._send_signal(member, signal.SIGCONT)
         self._send_signal(member, signal.SIGTERM)
-        self._wait_for_exit(member, self.options.stop_ms)
+        self._wait_for_exit(member, self._get_stop_timeout_ms())
         code = member.exit_code
         member.process = None
         return -1 if code is None else code
@@ -572,6 +573,11 @@ class LocalCluster:
     def _send_signal(self, member: ClusterProcess, signal_number: int) -> None:
         if member.process is not None and member.process.poll() is None:
             member.process.send_signal(signal_number)
+
+    def _get_stop_timeout_ms(self) -> int:
+        """Return `options.stop_ms`, extended by as much as `node.stop_limit` was raised."""
+        raised_ms = self.config.settings.node.stop_limit_ms - NodeSettings().stop_limit_ms
+        return self.options.stop_ms + max(0, raised_ms)
 
     def _wait_for_suspension(self, member: ClusterProcess) -> None:
         """Wait until all threads of a process have stopped, which takes a while on a busy host."""

@@ -296,7 +296,14 @@ class ElectedDirectory:
         """Run the loop, and return its exit code or raise the reason to step down."""
         announced = None
         state = loop.machine.state
-        tenure = Tenure(self._election, self._claims, loop.machine.config, state, monotonic_ms())
+        tenure = Tenure(
+            self._election,
+            self._claims,
+            loop.machine.config,
+            state,
+            monotonic_ms(),
+            self.settings.etcd.lease_ms,
+        )
         self._comparison = tenure.comparison
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
@@ -473,7 +480,7 @@ class ElectedDirectory:
         }
         reason = self._get_standby_problem() if self._loop is None else self._etcd_failure
         if self._loop is not None and not (state := self._loop.machine.state).node_due:
-            is_cut_off = not all(node.draining for node in state.nodes.values())
+            is_cut_off = any(node.is_missing for node in state.nodes.values())
             reason = reason or "no node reaches the leader" * is_cut_off
         if reason or not is_leader:
             counters |= describe_readiness(reason, "process.")

@@ -18,8 +18,10 @@ from pinfold.transport.keys import strip_public_key
 if TYPE_CHECKING:
     from pinfold.backends.metadata.election import Election
 
+NOTICE_MS: Final = 3_000
+"""How long a standby may take to notice that a node has stopped."""
 PATIENCE_MS: Final = 4_000
-"""How long a difference must last. A standby takes up to 3 s to notice that a node has stopped."""
+"""How long a difference must last, unless a long `etcd.lease` delays the standbys' reports."""
 RETRY_MS: Final = 600_000
 COMPARE_MS: Final = 100
 IDLE_LEASES: Final = 5
@@ -32,7 +34,8 @@ It stays if every standby reports that it reaches no node either.
 class ReachComparison:
     """A leader's comparison of the nodes that it serves with those that each standby reaches."""
 
-    def __init__(self) -> None:
+    def __init__(self, patience_ms: int = PATIENCE_MS) -> None:
+        self._patience_ms = patience_ms
         self._ahead_ms: dict[str, float] = {}
         self._broken_ms: dict[tuple[str, str], float] = {}
 
@@ -47,11 +50,11 @@ class ReachComparison:
         self._broken_ms = {link: self._broken_ms.get(link, 0) + elapsed_ms for link in broken}
 
     def find_better_standby(self) -> str:
-        return next((name for name, ms in self._ahead_ms.items() if ms >= PATIENCE_MS), "")
+        return next((name for name, ms in self._ahead_ms.items() if ms >= self._patience_ms), "")
 
     def list_broken_links(self) -> list[tuple[str, str]]:
         """Return pairs of a running node and the standby that lacks it, or "" for the leader."""
-        return [link for link, ms in self._broken_ms.items() if ms >= PATIENCE_MS]
+        return [link for link, ms in self._broken_ms.items() if ms >= self._patience_ms]
 
 
 class Claims:
@@ -108,9 +111,15 @@ class Tenure:
         config: DirectoryConfig,
         state: DirectoryState,
         now_ms: int,
+        etcd_lease_ms: int = 0,
     ) -> None:
         claims.on_elected()
-        self.comparison = ReachComparison()
+        # A standby writes its report, and the leader reads it, six times per lease.
+        patience_ms = max(PATIENCE_MS, NOTICE_MS + etcd_lease_ms // 3)
+        self.comparison = ReachComparison(patience_ms)
+        self._stale_report_ms = patience_ms + etcd_lease_ms
+        self._stopped_ms: dict[str, int] = {}
+        """When this leader first saw that each node had stopped cleanly."""
         self._election = election
         self._claims = claims
         self._node_lease_ms = config.node_lease_ms
@@ -126,7 +135,7 @@ class Tenure:
         reason = self._check_for_silence(state, inputs, now_ms)
         if self._first_leases and inputs:
             reason = reason or self._check_for_absent_nodes(state)
-        if not (reason and self._may_standby_reach_nodes()):
+        if not (reason and self._may_standby_reach_nodes(state, now_ms)):
             reason = self._compare_with_standbys(state, now_ms)
         if reason:
             self._claims.on_yield(now_ms)
@@ -149,9 +158,25 @@ class Tenure:
             self._first_leases = {}
         return "" if state.node_due or not self._first_leases else "no node has reached this leader"
 
-    def _may_standby_reach_nodes(self) -> bool:
+    def _may_standby_reach_nodes(self, state: DirectoryState, now_ms: int) -> bool:
         election = self._election
-        return any(election.reach.get(name, name != election.name) for name in election.lags_ms)
+        reach = self._find_reach_of_standbys(state, now_ms)
+        return any(reach.get(name, name != election.name) for name in election.lags_ms)
+
+    def _find_reach_of_standbys(self, state: DirectoryState, now_ms: int) -> dict[str, Set[str]]:
+        """Return the standbys' reports, without the nodes that have just stopped cleanly.
+
+        Such a node counts again later, because it may have returned and reach only a standby.
+        """
+        stopped = [strip_public_key(node.address) for node in state.nodes.values() if node.stopped]
+        self._stopped_ms = {node: self._stopped_ms.get(node, now_ms) for node in stopped}
+        running = {strip_public_key(state.nodes[name].address) for name in state.node_due}
+        gone = {
+            node
+            for node, since_ms in self._stopped_ms.items()
+            if now_ms - since_ms < self._stale_report_ms and node not in running
+        }
+        return {name: nodes - gone for name, nodes in self._election.reach.items()}
 
     def _compare_with_standbys(self, state: DirectoryState, now_ms: int) -> str:
         """Return a reason to resign if a standby could serve more nodes."""
@@ -165,6 +190,7 @@ class Tenure:
             if not does_node_report_component_failure(state, name, Part.INBOUND)
         }
         self._claims.confirm({node for node, link in served.items() if link and link.ready})
-        self.comparison.update(served.keys(), self._election.reach, min(elapsed_ms, POLL_MS_MAX))
+        reach = self._find_reach_of_standbys(state, now_ms)
+        self.comparison.update(served.keys(), reach, min(elapsed_ms, POLL_MS_MAX))
         standby = self.comparison.find_better_standby()
         return standby and f"the standby {standby} reaches more nodes"

@@ -1,4 +1,4 @@
-"""The memory limit of this process's cgroup, which /proc/meminfo ignores.
+"""The memory that a node may use: the host's, and the limit of this process's cgroup.
 
 A container's limit and systemd's MemoryMax are both cgroup limits.
 """
@@ -37,12 +37,22 @@ def read_cgroup_limit() -> int | None:
     return min(limits, default=None)
 
 
+def read_host_memory() -> int | None:
+    """Return the host's physical memory in bytes, or None if it is hidden."""
+    with suppress(OSError, ValueError):
+        for line in (ROOT / "proc/meminfo").read_text().splitlines():
+            if line.startswith("MemTotal:"):
+                return int(line.split()[1]) * 1024
+    return None
+
+
 def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
-    """Return an error message if these nodes would exceed the cgroup's memory limit, else "".
+    """Return an error message if these nodes would exceed the host's or cgroup's memory, else "".
 
     The kernel would kill such nodes.
     """
-    limit = read_cgroup_limit()
+    cgroup_limit = read_cgroup_limit()
+    limit = min(filter(None, (cgroup_limit, read_host_memory())), default=None)
     needed = nodes * (dram_bytes + OVERHEAD_BYTES)
     if limit is None or needed <= limit or not dram_bytes:
         return ""
@@ -50,6 +60,8 @@ def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
         f"{nodes} x node.dram ({format_rounded_size(dram_bytes)}) plus overhead is "
         f"{format_rounded_size(needed)}"
     ).removeprefix("1 x ")
+    if limit != cgroup_limit:
+        return f"{demand}, above this host's memory of {format_rounded_size(limit)}: lower --dram"
     return (
         f"{demand}, above the cgroup memory limit of {format_rounded_size(limit)}: lower --dram "
         "or raise the limit"

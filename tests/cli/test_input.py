@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 
 import pytest
 
@@ -150,3 +151,13 @@ def test_nodes_and_doctor_respect_the_cgroup_limit(tmp_path, monkeypatch, capfd,
     assert expected in cli("doctor", code=1).out
     assert expected in cli("node", "--name", "n1", "--dram", "200Mi", code=2).err
     assert expected in cli("up", "--dram", "100Mi", code=2).err
+
+
+def test_nodes_and_doctor_respect_the_hosts_memory(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    cli = make_cli_runner(capfd, ("--endpoints", "ipc://none", "--timeout", "10ms"))
+    dram = f"{os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE')}B"
+    monkeypatch.setattr(memory, "read_cgroup_limit", lambda: None)
+    assert "this host's memory" in memory.describe_memory_overcommit(int(dram[:-1]))
+    assert "this host's memory" in cli("node", "--name", "n1", "--dram", dram, code=2).err
+    assert "this host's memory" in cli("up", "--dram", dram, code=2).err

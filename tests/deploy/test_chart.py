@@ -406,3 +406,14 @@ def test_rendered_pods_run_as_processes(tmp_path):
 
             wait_until(is_rejected, f"cell {cell} rejects the key")
         assert "cell b removed" in admin.exec_command("pinfold", "remove-cell", "b")
+
+
+@pytest.mark.parametrize("own", [[], [{"key": "team", "operator": "Exists"}]])
+def test_nodes_per_host_tolerate_the_gpu_taint(own):
+    objects = render(*PER_HOST, f"--set-json=nodes.tolerations={json.dumps(own)}")
+    gpu = {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
+    for (kind, name), each in objects.items():
+        if kind in ("DaemonSet", "StatefulSet") and name.endswith("-node"):
+            tolerations = each["spec"]["template"]["spec"].get("tolerations", [])
+            assert tolerations == ([*own, gpu] if kind == "DaemonSet" else own)
+    assert any(kind == "DaemonSet" for kind, _ in objects)

@@ -26,6 +26,9 @@
     {{- fail "nodes.hostPath needs nodes.perHost or nodes.shareWith: otherwise use nodes.persistent with a local storage class" }}
   {{- end }}
   {{- if $cell.nodes.perHost }}
+    {{- /* Kubernetes gives this toleration only to pods that request a GPU. */}}
+    {{- $gpuHosts := dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule" }}
+    {{- $_ := set $cell.nodes "tolerations" (append ($cell.nodes.tolerations | default list) $gpuHosts | uniq) }}
     {{- if not $cell.nodes.tenant }}{{ fail "with access keys, only one tenant can map a node's memory: set nodes.tenant" }}{{ end }}
     {{- if or $cell.nodes.persistent (not .name) }}{{ fail "nodes.shareWith or nodes.perHost needs a cell, and cannot be combined with nodes.persistent" }}{{ end }}
     {{- range $cells }}

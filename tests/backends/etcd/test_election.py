@@ -35,7 +35,7 @@ def election_candidates_fixture(etcd_server, monkeypatch):
 
 def begin_tenure(leases, standbys, reach):
     """Return a term of the leader `a`, and its directory's state with these node leases."""
-    nodes = {name: SimpleNamespace(address=name) for name in leases}
+    nodes = {name: SimpleNamespace(address=name, stopped=False) for name in leases}
     state = SimpleNamespace(node_due=leases, nodes=nodes, links={})
     members = SimpleNamespace(name="a", lags_ms=standbys, reach=reach)
     return Tenure(members, Claims(), DirectoryConfig(node_lease_ms=3_000), state, 0), state
@@ -180,3 +180,22 @@ def test_outdated_allowlist_file_restores_no_revoked_key(etcd_server):
     shared.merge_file("b", both | {"k3": "admin"})
     shared.merge_file("newcomer", both)
     assert sorted(shared.read()) == ["k1", "k3"]
+
+
+@pytest.mark.parametrize("etcd_lease_ms", [3_000, 30_000, 600_000])
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_outdated_report_of_a_gone_node_causes_no_failover(etcd_lease_ms, is_clean):
+    nodes = {
+        "n1": SimpleNamespace(address="n1", stopped=False),
+        "n2": SimpleNamespace(address="n2", stopped=is_clean),
+    }
+    state = SimpleNamespace(node_due={"n1": 1}, nodes=nodes, links={})
+    members = SimpleNamespace(name="a", lags_ms={"b": 0}, reach={"b": frozenset(nodes)})
+    tenure = Tenure(members, Claims(), DirectoryConfig(), state, 0, etcd_lease_ms)
+    yielded_ms = next(
+        now_ms
+        for now_ms in range(0, 10 * etcd_lease_ms, 500)
+        if tenure.find_reason_to_yield(state, now_ms, now_ms)
+    )
+    # A standby that keeps reaching the node does take over.
+    assert yielded_ms >= 3_000 + (etcd_lease_ms if is_clean else etcd_lease_ms // 3)
