@@ -16,6 +16,7 @@ from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
+from threading import Thread
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -24,6 +25,7 @@ from attrs import define, evolve
 from pinfold import __version__
 from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
+from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.cli.backups import open_lmdb_store, open_local_store
 from pinfold.cli.common import CliContext, pass_cli
 from pinfold.cli.entry import EXTRAS
@@ -33,8 +35,10 @@ from pinfold.core.commands import Status
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
+from pinfold.loops.node_problems import list_node_problems
 from pinfold.loops.roles import ADMIN, CLIENT, NODE
 from pinfold.processes.site import is_on_this_host
+from pinfold.processes.wildcards import widen_wildcards
 from pinfold.settings import Settings, StoreSettings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
@@ -58,6 +62,8 @@ FAIL: Final = "fail"
 DISTRIBUTIONS: Final = {"zmq": "pyzmq"}
 SERVER_LIBRARIES: Final = ("lmdb", "numpy", "prometheus_client")
 MEMINFO: Final = Path("/proc/meminfo")
+HUNG_S = 5.0
+"""How long a file system may take to respond. The checks that need a hung one are skipped."""
 
 
 @define(frozen=True)
@@ -137,11 +143,32 @@ def run_diagnostics(
     if has_node:
         findings += [_diagnose_memory(settings), *_diagnose_node_folders(config)]
     findings += cluster
+    if nodes:
+        findings += _diagnose_data_path(settings, host, timeout_ms)
     if DIRECTORY not in host.kinds:
         return findings
     if settings.site.folder and config.origins["directory.bind"] == "default":
         return findings  # the cell list gives the ports
     return [*findings, _diagnose_port(settings, running)]
+
+
+def _is_hung(look: Callable[[], object]) -> bool:
+    """Run file system calls in a thread that may never end, and return whether they block."""
+
+    def look_quietly() -> None:
+        with suppress(OSError):
+            look()
+
+    thread = Thread(target=look_quietly, name="pinfold-doctor", daemon=True)
+    thread.start()
+    thread.join(HUNG_S)
+    return thread.is_alive()
+
+
+def _diagnose_hung_folder(subject: str, folder: Path) -> Finding | None:
+    if _is_hung(lambda: os.statvfs(folder)):
+        return Finding(subject, FAIL, f"{folder} has not responded for {HUNG_S:g} s")
+    return None
 
 
 def _diagnose_metadata(
@@ -151,6 +178,8 @@ def _diagnose_metadata(
     if DIRECTORY not in host.kinds and ADMIN not in host.kinds:
         return []
     data = settings.directory.data
+    if finding := _diagnose_hung_folder("store", data):
+        return [finding]
     if settings.etcd.endpoints:
         findings = _diagnose_etcd(settings, running)
     elif settings.site.folder and not os.path.lexists(data):
@@ -378,6 +407,8 @@ def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
         )
     from pinfold.backends.metadata.lmdb_folder import DATA_NAME
 
+    if _is_hung(lambda: [os.stat(each) for each in folder.iterdir()]):
+        return Finding("backup", WARN, f"not checked: a folder in {folder} does not respond")
     copies = (
         [folder, *folder.iterdir(), *settings.directory.data.glob("before-*")]
         if folder.is_dir()
@@ -415,6 +446,8 @@ def _diagnose_shared_store(subject: str, store: StoreSettings) -> Finding:
         )
     if isinstance(store.path, str):
         return _diagnose_bucket(subject, store.path)
+    if finding := _diagnose_hung_folder(subject, store.path):
+        return finding
     if not store.path.is_dir():
         return Finding(
             subject,
@@ -465,17 +498,47 @@ def _diagnose_memory(settings: Settings) -> Finding:
 
 
 def _diagnose_disk(settings: Settings) -> Finding:
+    if finding := _diagnose_hung_folder("disk", settings.node.data):
+        return finding
     try:
         free = free_disk_bytes(settings.node.data.absolute())
     except OSError as error:
         return Finding("disk", FAIL, f"{settings.node.data} can't be used: {error.strerror}")
     needed = settings.node.ssd_bytes
+    if needed and (finding := _diagnose_ssd_folder(settings.node.data / "ssd")):
+        return finding
     verdict = OK if _has_space(settings.node.data / "ssd", free, needed) else WARN
     message = (
         f"{format_rounded_size(free)} is free for {settings.node.data}; the SSD tier may use "
         f"{format_size(needed)}"
     )
     return Finding("disk", verdict, message)
+
+
+def _diagnose_ssd_folder(folder: Path) -> Finding | None:
+    """Check an existing SSD tier without writing to it. This user need not be the node's."""
+    with suppress(OSError):
+        if os.statvfs(folder).f_flag & os.ST_RDONLY:
+            return Finding("disk", FAIL, f"{folder} is on a read-only file system")
+        if not (folder / MARK_NAME).exists() and any(folder.glob("*.blocks*")):
+            return Finding("disk", WARN, f"{folder} has copies, but no ownership marker")
+    return None
+
+
+def _diagnose_data_path(settings: Settings, host: HostRoles, timeout_ms: int) -> list[Finding]:
+    """Report how an engine that ran here would reach the nodes."""
+    from pinfold.cli.doctor_data_path import probe_data_path
+
+    key = host.client_keys.get(settings.node.tenant) or next(iter(host.client_keys.values()), "")
+    path = probe_data_path(settings.client.endpoints, key or host.key, timeout_ms)
+    if path is None:
+        return []
+    message = path.description
+    if not key and read_role(host.key) == ADMIN:
+        message += ". This is for the admin key: an engine's key also needs node.tenant"
+    # A host with other keys need not run engines.
+    is_lost = bool(path.socket_error) and host.kinds == (CLIENT,)
+    return [Finding("data path", OK if path.is_shared else FAIL if is_lost else WARN, message)]
 
 
 def _diagnose_cluster(
@@ -533,6 +596,7 @@ def _diagnose_cluster(
     nodes = [line for line in report.nodes if not line.store]
     if node_addresses is not None:
         node_addresses.update(line.address for line in nodes)
+    nodes = [line for line in nodes if not line.stopped]
     missing = [line.node for line in nodes if not (line.alive and line.ready)]
     verdict = OK if nodes and not missing else WARN
     summary = (
@@ -569,6 +633,8 @@ def _diagnose_cluster(
                     line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
                 )
                 # A client key gets no counters.
+                problems = list_node_problems(dict(status.counters))
+                findings += [Finding("node", FAIL, f"{line.node}: {each}") for each in problems]
                 if (
                     standbys
                     and kind != CLIENT
@@ -620,7 +686,7 @@ def _diagnose_directory_ports(settings: Settings, running: set[str]) -> list[Fin
 def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
     from pinfold.processes.probe import can_bind
 
-    bind = settings.directory.bind
+    bind = widen_wildcards(settings).directory.bind
     if not bind.startswith("tcp://"):
         return Finding("port", OK, f"{bind} needs no port")
     host, _, port = bind.removeprefix("tcp://").rpartition(":")

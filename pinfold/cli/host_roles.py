@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from attrs import define
+from attrs import define, field
 
 from pinfold.loops.roles import ADMIN, CLIENT, NODE
 from pinfold.settings.keys import KeyFileError, read_key
@@ -25,6 +25,8 @@ class HostRoles:
     key: str
     kinds: tuple[str, ...] = KINDS
     node_cells: tuple[str, ...] = ()
+    client_keys: dict[str, str] = field(factory=dict)
+    """The key file of each tenant, as far as this host has them."""
 
 
 def read_role(file: str | Path) -> str:
@@ -50,4 +52,9 @@ def infer_host_roles(config: Config) -> HostRoles:
         return HostRoles(list(roles)[-1] if is_absent else config.settings.keys.file)
     members = map_nodes_to_cells(site.nodes)
     cells = [cell for name, cell in members.items() if cell and f"{NODE}:{name}" in roles.values()]
-    return HostRoles(files[kinds[0]], kinds, () if ADMIN in kinds else tuple(cells))
+    client_keys = {
+        role.removeprefix(f"{CLIENT}:"): each
+        for each, role in roles.items()
+        if role.startswith(f"{CLIENT}:")
+    }
+    return HostRoles(files[kinds[0]], kinds, () if ADMIN in kinds else tuple(cells), client_keys)

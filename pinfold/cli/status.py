@@ -38,6 +38,7 @@ from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.client.loop import CallFailed
 from pinfold.loops.directory.hit_curve import compute_estimated_hit_rates
 from pinfold.loops.ignored_files import list_ignored_files
+from pinfold.loops.node_problems import list_node_problems
 from pinfold.loops.stats import SSD_FILE_SLOTS, TENANT_PREFIX
 from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.latency import (
@@ -190,8 +191,14 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             }
             summary["broken_links"] = list_broken_links(dict(report.counters))
             summary["ignored_files"] = list_ignored_files(dict(report.counters))
+            problems = {
+                line.node: found
+                for line in report.nodes
+                if (found := list_node_problems(gauges.get(f"{NODE}/{line.node}", {})))
+            }
+            summary["node_problems"] = problems
             summary["unhealthy"] = unhealthy = _find_unhealthy_components(
-                report, list(unresponsive)
+                report, [*unresponsive, *problems]
             )
             lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             cli.print_result(
@@ -281,14 +288,24 @@ def _format_performance(
     return lines
 
 
-def _find_unhealthy_components(report: answers.StatusReport, unresponsive: list[str]) -> list[str]:
-    """Return the names of the nodes, stores and directory that have a problem."""
-    names = {*unresponsive, DIRECTORY} if report.trouble else set(unresponsive)
+def _find_unhealthy_components(report: answers.StatusReport, known: list[str]) -> list[str]:
+    """Return the names of the nodes, stores and directory that have a problem, with those `known`.
+
+    A node that is away on purpose counts only if its cell has no other.
+    """
+    names = {*known, DIRECTORY} if report.trouble else set(known)
+    running = {_get_cell(line) for line in report.nodes if line.alive and not line.store}
     for line in report.nodes:
+        if line.stopped and _get_cell(line) in running:
+            continue
         names.update(symptom.subject or line.node for symptom in line.symptoms)
         if not (line.alive and line.ready) or any(fill.short for fill in line.tiers):
             names.add(line.node)
     return sorted(names)
+
+
+def _get_cell(line: answers.NodeLine) -> str:
+    return line.node.rpartition("/")[0]
 
 
 def _format_status(
@@ -338,7 +355,9 @@ def _format_status(
         node_state = (
             "store"
             if line.store
-            else format_node_status(line.alive, line.ready, line.draining, bool(line.symptoms))
+            else format_node_status(
+                line.alive, line.ready, line.draining, bool(line.symptoms), line.stopped
+            )
         )
         node_gauges = (gauges or {}).get(f"{NODE}/{line.node}", {})
         tiers = " ".join(
@@ -360,6 +379,7 @@ def _format_status(
         ]
         lines += [f"{'':12} stuck     {guard}" for guard in line.stuck]
         lines += [f"{'':12} symptom   {symptom.detail}" for symptom in line.symptoms]
+        lines += [f"{'':12} problem   {problem}" for problem in list_node_problems(node_gauges)]
     for tenant in [
         name.removeprefix(f"{TENANT_PREFIX}used.")
         for name in counters
@@ -531,7 +551,7 @@ def _sample_cluster(
     if not group_ids:
         for line in conn.fetch_status().nodes:
             if not line.store:
-                names = ("alive", "ready", "draining", "incarnation", "address")
+                names = ("alive", "ready", "draining", "stopped", "incarnation", "address")
                 sample[line.node] = {name: getattr(line, name) for name in names}
     for chunk in group_ids:  # a chunk inside a run is listed as that run
         found = conn.send_query(commands.Locate(Peer(""), "", (chunk,), touch=False))
@@ -547,7 +567,9 @@ def _format_change(key: Any, value: Any) -> list[str]:
         return [format_group_line(value) if value is not None else f"{key.hex()}  gone"]
     if value is None:
         return [f"node {key}  gone"]
-    state = format_node_status(value["alive"], value["ready"], value["draining"])
+    state = format_node_status(
+        value["alive"], value["ready"], value["draining"], stopped=value["stopped"]
+    )
     return [f"node {key}  {state}  incarnation {value['incarnation']}  {value['address']}"]
 
 

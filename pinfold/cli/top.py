@@ -160,7 +160,9 @@ def _make_tier_rows(sample: ClusterSummary) -> Rows:
         node_state = (
             "store"
             if line.store
-            else format_node_status(line.alive, line.ready, line.draining, bool(line.symptoms))
+            else format_node_status(
+                line.alive, line.ready, line.draining, bool(line.symptoms), line.stopped
+            )
         )
         fills = [(fill.tier.name, fill.used, fill.capacity) for fill in line.tiers] or [
             ("", line.used, line.capacity)

@@ -100,7 +100,11 @@ class SummaryWindow:
         )
 
 
-def format_node_status(alive: bool, ready: bool, draining: bool, has_symptoms: bool = False) -> str:
+def format_node_status(
+    alive: bool, ready: bool, draining: bool, has_symptoms: bool = False, stopped: bool = False
+) -> str:
+    if stopped:
+        return "stopped"
     if has_symptoms and not (ready and draining):
         return "degraded"
     return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"

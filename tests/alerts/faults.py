@@ -1,51 +1,86 @@
-"""The faults, and the alerts that each must fire."""
+"""The faults and routine work, under their names in the monitoring guide's table."""
 
+from collections.abc import Callable
 from pathlib import Path
 
+from pinfold.testing.chaos.cluster import ChaosCluster
 from pinfold.workloads.fault_soak import SCENARIOS, FaultScenario
-from tests.alerts.recording import Recorder, Sample
+from tests.alerts.health_checks import run_command
+from tests.alerts.recording import Recorder, Recording
 from tests.support.seaweed import BUCKET, run_seaweed
 
-FAULTS = {
+SOAK_FAULTS = {
     f"{kind} {each.location.format(a='n1', b='n2')}": each
     for kind, scenarios in SCENARIOS.items()
     for each in scenarios
-} | {
-    f"files {name}": FaultScenario(name, lambda cluster, *_, n=name: cluster.exhaust(n, "files"))
-    for name in ("n1", "directory")
 }
-OUTAGE = "bucket outage"
-EXPECTED = {
-    "kill n1": {"Down node/n1"},
-    "kill directory": {"Down directory"},
-    "pause n1": {"Down node/n1"},
-    "pause directory": {"Down directory"},
-    "partition n1": {"NodeAway n1"},
-    "partition directory": {"DirectoryIsolated directory"},
-    "partition n1 from n2": {"LinkBroken node n1 <-> node n2", "LinkBroken node n2 <-> node n1"},
-    "partition n1 from the client": {"LinkBroken client <-> node n1"},
-    "one-way directory to n1": {"LinkBroken directory -> node n1"},
-    "one-way n1 to directory": {"NodeAway n1"},
-    "one-way n1 to client": {"LinkBroken client <-> node n1"},
-    "latency n1": {"SlowLink n1"},
-    "bandwidth n1": set(),  # the load fits within the limit
-    "slow-disk n1": {"DiskFails node/n1"},
-    "hung-disk n1": {"DiskFails node/n1"},
-    "hung-disk directory": {"Down directory"},  # a commit blocks its loop
-    "full-disk n1": {"DiskShort node/n1"},
-    "full-disk directory": {"CannotCommit directory"},
-    "slow-store shared": {"StoreFails shared"},
-    "hung-store shared": {"StoreFails shared"},
-    "full-store shared": {"StoreFails shared"},
-    "slow-dns n1, killed": {"Down node/n1"},
-    "files n1": {"ResourceLimit node/n1"},
-    "files directory": {"ResourceLimit directory"},
-    OUTAGE: {"StoreFails shared"},
+SOAK_NAMES = {
+    "kill n1": "n1 is killed",
+    "kill directory": "The directory is killed",
+    "pause n1": "n1 is suspended",
+    "pause directory": "The directory is suspended",
+    "partition n1": "n1 is cut off",
+    "partition directory": "The directory is cut off",
+    "partition n1 from n2": "n1 is cut off from n2",
+    "partition n1 from the client": "n1 is cut off from the clients",
+    "one-way directory to n1": "The directory cannot connect to n1",
+    "one-way n1 to directory": "n1 cannot connect to the directory",
+    "one-way n1 to client": "n1's responses to clients are lost",
+    "latency n1": "n1's network adds 200 ms",
+    "bandwidth n1": "n1's bandwidth is low, but suffices",
+    "slow-dns n1, killed": "n1 is killed, and DNS is slow",
+    "slow-disk n1": "n1's disk is slow",
+    "hung-disk n1": "n1's disk hangs",
+    "full-disk n1": "n1's disk is full",
+    "hung-disk directory": "The directory's disk hangs",
+    "full-disk directory": "The directory's disk is full",
+    "slow-store shared": "The shared store is slow",
+    "hung-store shared": "The shared store hangs",
+    "full-store shared": "The shared store is full",
 }
 
 
-def record_fault(name: str, folder: Path) -> list[Sample]:
-    if name != OUTAGE:
-        return Recorder(FAULTS[name]).record()
-    with run_seaweed(folder) as server:
-        return Recorder(FaultScenario("", lambda *_: server.kill()), f"s3://{BUCKET}/kv").record()
+def _call(method, name, *arguments) -> FaultScenario:
+    return FaultScenario(name, lambda cluster, *_: method(cluster, name, *arguments))
+
+
+def scale_down(cluster, name):
+    run_command(cluster, "drain", name, "--wait", "--timeout", "5m").check_returncode()
+    cluster.terminate(name)
+
+
+def restart_all(cluster, _name):
+    for name in (*cluster.nodes, "directory"):
+        cluster.terminate(name)
+        cluster.restart(name)
+        cluster.wait_ready(cluster.nodes)
+
+
+ROUTINE_WORK = {
+    "n1 was stopped cleanly": _call(ChaosCluster.terminate, "n1"),
+    "All servers were restarted in turn": _call(restart_all, ""),
+    "n1 was drained and stopped": _call(scale_down, "n1"),  # last, because n1 stays drained
+}
+FAULTS = {SOAK_NAMES[name]: each for name, each in SOAK_FAULTS.items()} | {
+    "n1's disk refuses writes": _call(ChaosCluster.write_protect_disk, "n1"),
+    "The directory's disk refuses writes": _call(ChaosCluster.write_protect_disk, "directory"),
+    "The shared store refuses writes": _call(ChaosCluster.write_protect_disk, "shared"),
+    "n1 has no file descriptor left": _call(ChaosCluster.exhaust, "n1", "files"),
+    "The directory has no file descriptor left": _call(ChaosCluster.exhaust, "directory", "files"),
+    "n1 gets no more memory, but needs none": _call(ChaosCluster.exhaust, "n1", "memory"),
+    "n1 gets no more threads, but needs none": _call(ChaosCluster.exhaust, "n1", "threads"),
+}
+OUTAGE = "The bucket is down"
+EVENTS = [*FAULTS, OUTAGE, *ROUTINE_WORK]
+
+
+def record_events(
+    names: list[str], folder: Path, on_recorded: Callable[[str, Recording], object]
+) -> None:
+    known = FAULTS | {name: each._replace(detectable=False) for name, each in ROUTINE_WORK.items()}
+    if events := {name: each for name, each in known.items() if name in names}:
+        Recorder(events, on_recorded).record()
+    if OUTAGE in names:
+        with run_seaweed(folder) as server:
+            outage = FaultScenario("", lambda *_: server.kill())
+            Recorder({OUTAGE: outage}, on_recorded, f"s3://{BUCKET}/kv").record()

@@ -1,6 +1,7 @@
 """`doctor` is right on each host of a site, with only the files that the manual lists for it."""
 
 import shutil
+import threading
 
 import pytest
 
@@ -74,3 +75,17 @@ def test_space_of_a_running_node_is_not_missing(tmp_path, monkeypatch, used_mib,
         doctor._diagnose_memory(settings).verdict,
         doctor._diagnose_disk(settings).verdict,
     ) == verdicts
+
+
+def test_hung_folder_fails_its_check_instead_of_blocking(tmp_path, monkeypatch):
+    is_healed = threading.Event()
+    monkeypatch.setattr(doctor, "HUNG_S", 0.01)
+    monkeypatch.setattr(doctor.os, "statvfs", lambda _: is_healed.wait())
+    values = {"node.data": tmp_path, "stores.cold.path": tmp_path, "stores.cold.capacity": "1MiB"}
+    settings = load({name: str(value) for name, value in values.items()}).settings
+    findings = [
+        doctor._diagnose_disk(settings),
+        doctor._diagnose_shared_store("cold", settings.stores["cold"]),
+    ]
+    is_healed.set()
+    assert all(each.verdict == "fail" and "not responded" in each.sentence for each in findings)
