@@ -328,6 +328,14 @@ def hash_json_value(value: Any) -> str:
     ]
 
 
+def to_plain_data(value: Any) -> Any:
+    """Return a value as JSON data. Anything else becomes its text."""
+    try:
+        return json.loads(json.dumps(value, default=_to_json_value))
+    except (TypeError, ValueError):  # a key that JSON lacks, or a cycle
+        return str(value)
+
+
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return sorted(map(str, value))
