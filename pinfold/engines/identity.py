@@ -9,13 +9,14 @@ Engines share chunks only if their identities are equal. See `docs/engines/ident
 
 from __future__ import annotations
 
+import fcntl
 import json
 import logging
 import os
 import re
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import lru_cache
 from hashlib import file_digest, sha256
 from importlib import import_module
@@ -191,7 +192,12 @@ class Identity:
 
 
 def identify_model_weights(
-    model: str, commit: str | None = None, *, load_format: str = "auto", loaded_ns: int = 0
+    model: str,
+    commit: str | None = None,
+    *,
+    load_format: str = "auto",
+    loaded_ns: int = 0,
+    log: logging.Logger = LOG,
 ) -> Weights:
     """Identify a checkpoint by its content, or a hub repository by its resolved `commit`.
 
@@ -221,9 +227,8 @@ def identify_model_weights(
         )
         if 0 < loaded_ns < changed_ns:
             raise Unidentified(f"{model} changed after the engine started")
-        fingerprint = (
-            _hash_files_cached if wall_time_ns() - changed_ns > SETTLED_NS else _hash_files
-        )(stamps)
+        is_settled = wall_time_ns() - changed_ns > SETTLED_NS
+        fingerprint = (_hash_files_cached if is_settled else _hash_files)(stamps, log)
         if _stat_files(files) != stamps:
             raise Unidentified(f"{model} changed while it was being read")
     except (OSError, ValueError, RuntimeError) as error:
@@ -272,41 +277,62 @@ def _list_checkpoint_files(path: Path) -> dict[str, Path]:
 def _stat_files(files: Mapping[str, Path]) -> Stamps:
     stats = {name: file.stat() for name, file in files.items()}
     return tuple(
-        (name, files[name], stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+        (name, files[name].resolve(), stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
         for name, stat in stats.items()
     )
 
 
-def _hash_files(file_stats: Stamps) -> str:
+def _hash_files(file_stats: Stamps, log: logging.Logger) -> str:
     def hash_file(path: Path) -> str:
         with path.open("rb") as file:
             return file_digest(file, "sha256").hexdigest()
 
+    names, paths, _, sizes, *_ = zip(*file_stats, strict=True)
+    log.info(
+        "pinfold: hashing %.1f GB in %s to identify the weights",
+        sum(sizes) / 1e9,
+        os.path.commonpath(paths),
+    )
     with ThreadPoolExecutor(8) as threads:
-        return hash_json_value(
-            [
-                [each[0] for each in file_stats],
-                list(threads.map(hash_file, [each[1] for each in file_stats])),
-            ]
-        )
+        return hash_json_value([names, list(threads.map(hash_file, paths))])
 
 
 @lru_cache(1_024)
-def _hash_files_cached(file_stats: Stamps) -> str:
-    entry = Path(
-        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
-        "pinfold",
-        "fingerprints",
-        hash_json_value(file_stats),
+def _hash_files_cached(file_stats: Stamps, log: logging.Logger) -> str:
+    """Hash a checkpoint once for all processes that share the cache folder."""
+    folder = Path(
+        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pinfold", "fingerprints"
     )
+    entry = folder / hash_json_value(file_stats)
+    if fingerprint := _read_fingerprint(entry):
+        return fingerprint
+    with ExitStack() as stack:
+        file = None
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            file = stack.enter_context(entry.open("ab", buffering=0))
+            fcntl.flock(file, fcntl.LOCK_EX)  # other ranks and engines wait here for the first
+        except OSError as error:
+            log.warning(
+                "pinfold: each process hashes the checkpoint itself: %s; set XDG_CACHE_HOME to a "
+                "writable folder",
+                error,
+            )
+        if fingerprint := _read_fingerprint(entry):
+            return fingerprint
+        fingerprint = _hash_files(file_stats, log)
+        with suppress(OSError):  # a full disk only costs the next process time
+            if file is not None:
+                file.truncate(0)
+                file.write(fingerprint.encode())
+    return fingerprint
+
+
+def _read_fingerprint(entry: Path) -> str:
     with suppress(OSError, UnicodeError):
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
             return cached
-    fingerprint = _hash_files(file_stats)
-    with suppress(OSError):  # the cache is optional: a read-only home folder only costs time
-        entry.parent.mkdir(parents=True, exist_ok=True)
-        entry.write_text(fingerprint, encoding="ascii")
-    return fingerprint
+    return ""
 
 
 def extract_model_config_fields(config: Any) -> Any:

@@ -1,7 +1,12 @@
 """Model identity: fingerprints, named revisions and resets."""
 
+import fcntl
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from threading import Barrier
+from unittest.mock import Mock
 
 import pytest
 
@@ -148,3 +153,32 @@ def test_only_an_untested_engine_version_warns(caplog):
     for version in ("1.0+cpu", "2.0"):
         check_version("vLLM", version, ["1.0"], identity.LOG)
     assert caplog.messages == ["pinfold: vLLM 2.0 is untested; tested versions: 1.0"]
+
+
+def test_concurrent_processes_hash_a_checkpoint_once(write_checkpoint, tmp_path, monkeypatch):
+    """Each thread has its own lock on the cache's file, as each rank has."""
+    monkeypatch.setattr(identity, "SETTLED_NS", 0)
+    monkeypatch.setattr(identity, "_hash_files_cached", identity._hash_files_cached.__wrapped__)
+    folder = write_checkpoint("a")
+    (tmp_path / "link").symlink_to(folder)
+    paths = [folder, str(tmp_path / "link")] * 4
+    arrived = Barrier(len(paths))
+    locks = Mock(wraps=fcntl, LOCK_EX=fcntl.LOCK_EX)
+    locks.flock = lambda *args: (arrived.wait(60), fcntl.flock(*args))
+    monkeypatch.setattr(identity, "fcntl", locks)
+    digest = Mock(wraps=identity.file_digest)
+    monkeypatch.setattr(identity, "file_digest", digest)
+    log = Mock()
+    with ThreadPoolExecutor(len(paths)) as ranks:
+        names = set(ranks.map(partial(identify_model_weights, log=log), paths))
+    assert (len(names), digest.call_count) == (1, 1)
+    log.info.assert_called_once()
+    assert "hashing" in log.info.call_args[0][0]
+
+
+def test_unwritable_fingerprint_cache_only_warns(write_checkpoint, tmp_path, monkeypatch, caplog):
+    expected = identify_model_weights(write_checkpoint("a"))
+    monkeypatch.setattr(identity, "SETTLED_NS", 0)
+    monkeypatch.setenv("XDG_CACHE_HOME", "/dev/null")
+    assert identify_model_weights(write_checkpoint("b")) == expected
+    assert "set XDG_CACHE_HOME" in caplog.text
