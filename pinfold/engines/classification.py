@@ -47,6 +47,10 @@ class Classification:
     def list_unclassified(self, names: Iterable[str]) -> list[str]:
         return sorted(set(names) - self._neutral - self._relevant.keys())
 
+    def is_neutral(self, name: str) -> bool:
+        """Return whether a setting is neutral for every engine."""
+        return name in self._neutral
+
     def may_change_kv(self, name: str, traits: Collection[str] = ()) -> bool:
         """Return whether a setting belongs to the identity of an engine with these traits."""
         trait = self._relevant.get(name)

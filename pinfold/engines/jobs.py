@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import Future
-from threading import Event, Lock
+from threading import Lock
 from typing import Any
 
 from attrs import define, field
@@ -25,12 +25,10 @@ class Job:
     """The event behind the engine's last use of the blocks, or None on a CPU."""
     started_s: float = field(factory=monotonic)
     size_bytes: int = 0
-    is_urgent: bool = False
-    """An engine step is waiting for the blocks."""
     is_dropped: bool = False
     """The engine has taken its blocks back, so they must not be accessed any more."""
     block_lock: Lock = field(factory=Lock)
-    blocks_done: Event = field(factory=Event)
+    """Held while a load writes to the blocks."""
     steps: list[Future[Any]] = field(factory=list)
     """The first copies blocks. For a store, it appends one for each batch that it sends."""
 

@@ -143,7 +143,6 @@ class LoadPipeline:
                 sizes, times = zip(*part.fetches, strict=True)
                 seconds = len(part.shards) * sum(times) / sum(sizes)
                 self._samples.append((source, len(part.shards), seconds))
-        load.job.blocks_done.set()
         if load.error is None:
             load.result.set_result(not load.has_failed and not load.batches)
         else:

@@ -11,9 +11,10 @@ only once.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
-from itertools import takewhile
+from itertools import compress, takewhile
 from math import inf
 from threading import Event, Lock
 from typing import Final
@@ -89,7 +90,7 @@ class Answer:
     query: _Query
     """The latest query about the chunk, which may still be running."""
     routes: Sequence[Route | None] = ()
-    """The route of each shard."""
+    """The route of each of the chunk's shards, in their order."""
     is_hit: bool = False
     is_kept: bool = False
     """Whether a request has pinned or renewed the chunk since the query."""
@@ -104,15 +105,21 @@ class Answer:
 
 
 class SharedAnswers:
-    """The answers of all unfinished requests of one engine."""
+    """The answers of all unfinished requests of one engine.
 
-    def __init__(self, chunks: Chunks, shards: int) -> None:
+    `list_shards` returns the numbers of a chunk's shards, which depend on its KV cache group.
+    """
+
+    def __init__(self, chunks: Chunks, list_shards: Callable[[bytes], Sequence[int]]) -> None:
         self.chunks = chunks
-        self.shards = shards
+        self.list_shards = list_shards
         self.lock = Lock()
         self.by_chunk = WeakValueDictionary[tuple[KeyTemplate, bytes], Answer]()
         self.hashing_s = 0.0
         """The time that lookups have spent on group IDs, which is no wait for the directory."""
+
+    def count_shards(self, chunks: Iterable[bytes]) -> int:
+        return sum(len(self.list_shards(chunk)) for chunk in chunks)
 
     def mark_stored(self, template: KeyTemplate, chunks: Iterable[bytes]) -> None:
         """Keep the other requests that have missed these chunks from storing them again."""
@@ -179,8 +186,8 @@ class Lookup:
             return True
         self.has_expired = True
         self.result.cancel()
-        chunk_count = len(self.list_needed(0, self._tokens_max))
-        self._chunks.record_expired_lookup(chunk_count * self._shared.shards, waited_s)
+        shard_count = self._shared.count_shards(self.list_needed(0, self._tokens_max))
+        self._chunks.record_expired_lookup(shard_count, waited_s)
         return False
 
     def is_hit(self, chunk: bytes) -> bool:
@@ -209,8 +216,9 @@ class Lookup:
         chunks = self._list_window(self.hit_tokens or self._tokens_max)
         for chain in self._chains:
             chunks += chain.select_needed(self.local_tokens, self._tokens_max)
-        outcomes = ["hit" if self.is_hit(chunk) else "miss" for chunk in chunks]
-        self._chunks.count_outcomes(outcomes * self._shared.shards)
+        hits = self._shared.count_shards(filter(self.is_hit, chunks))
+        misses = self._shared.count_shards(chunks) - hits
+        self._chunks.count_outcomes(["hit"] * hits + ["miss"] * misses)
 
     def list_needed(self, start: int, end: int) -> list[bytes]:
         """Return the chunks of all groups that extend `start` tokens to `end` tokens."""
@@ -221,10 +229,11 @@ class Lookup:
         cached: CachedShards = {}
         for chunk in filter(self.answers.__contains__, chunks):
             answer = self.answers[chunk]
+            shards = self._shared.list_shards(chunk)
             if answer.is_hit or answer.is_stored:
-                cached[chunk] = range(self._shared.shards)
+                cached[chunk] = shards
             elif any(answer.routes):
-                cached[chunk] = [shard for shard, route in enumerate(answer.routes) if route]
+                cached[chunk] = list(compress(shards, answer.routes))
         return cached
 
     def release_pins(self) -> None:
@@ -348,15 +357,23 @@ class Lookup:
         return is_recent and answer.is_hit and query.is_confirmed
 
     def _ask_directory(self, query: _Query, chunks: Sequence[bytes], *, is_chain: bool) -> None:
-        shards = [self._make_ids(chunks, shard) for shard in range(self._shared.shards)]
+        chunks_by_shard = defaultdict[int, list[bytes]](list)
+        for chunk in chunks:
+            for shard in self._shared.list_shards(chunk):
+                chunks_by_shard[shard].append(chunk)
+        by_shard = sorted(chunks_by_shard.items())
+        shards = [self._make_ids(members, shard) for shard, members in by_shard]
         if is_chain:
             found = self._chunks.locate(shards, chain=True, needs_window=bool(self._windowed))
         else:
             found = self._chunks.probe([group for shard in shards for group in shard])
         query.is_confirmed = found.is_confirmed
-        for position, chunk in enumerate(chunks):
+        routes_by_chunk = defaultdict[bytes, list[Route | None]](list)
+        asked = (chunk for _, members in by_shard for chunk in members)
+        for chunk, route in zip(asked, found.routes, strict=True):
+            routes_by_chunk[chunk].append(route)
+        for chunk, routes in routes_by_chunk.items():
             answer = self.answers[chunk]
-            routes = found.routes[position :: len(chunks)]
             # A failed query must not take a hit away from the requests that have found it.
             if found.is_confirmed or not answer.is_hit:
                 answer.routes = routes

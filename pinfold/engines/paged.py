@@ -117,7 +117,7 @@ class BlockCopier(ABC):
         self.device = first.device
         self.is_cuda = first.is_cuda
         self._groups = groups
-        self._blocks_per_chunk = blocks_per_chunk
+        self.blocks_per_chunk = blocks_per_chunk
         self.chunk_bytes = [
             blocks_per_chunk * sum(tensor.shape[1] for tensor in group) or PAGE_BYTES
             for group in groups
@@ -176,7 +176,7 @@ class CpuCopier(BlockCopier):
         blocks = slice(piece.first, piece.first + len(piece.block_ids))
         for stack in self._stacks[piece.group]:
             layers, _, width = stack.shape
-            end = start + layers * self._blocks_per_chunk * width
+            end = start + layers * self.blocks_per_chunk * width
             yield stack, chunk[start:end].reshape(layers, -1, width)[:, blocks]
             start = end
 
@@ -222,10 +222,10 @@ class GpuCopier(BlockCopier):
         ]
         ids, positions, rows = np.array(blocks).T[:, :, None]
         # Nothing checks an address later.
-        if ids.min() < 0 or ids.max() >= lengths.min() or positions.max() >= self._blocks_per_chunk:
+        if ids.min() < 0 or ids.max() >= lengths.min() or positions.max() >= self.blocks_per_chunk:
             pieces = [piece for piece, _ in chunks]
             raise IndexError(f"a block is outside the KV cache or its chunk: {pieces}")
-        offsets = (widths.cumsum() - widths) * self._blocks_per_chunk
+        offsets = (widths.cumsum() - widths) * self.blocks_per_chunk
         device = starts + ids * strides
         host = rows + offsets + positions * widths
         return _merge_adjacent_ranges(device.T, host.T, widths)

@@ -120,7 +120,7 @@ def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
     result = worker.load([0, STORED, 1])
     for _ in range(4):  # each lets one queued task end
         worker.chunks.submit_load(int).result()
-    ended_early = result.done() or worker.job.blocks_done.is_set()
+    ended_early = result.done()
     may_upload.set()
     assert (ended_early, result.result(), worker.list_loaded_blocks()) == (False, False, [0])
 

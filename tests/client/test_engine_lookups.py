@@ -33,7 +33,7 @@ def shared_answers_fixture(cache, monkeypatch):
     make_engines_connect_to_cache(cache, monkeypatch)
     monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
     with closing(Chunks("the-endpoint", keep=f"{5 * SIZE}B")) as chunks:
-        yield SharedAnswers(chunks, shards=1)
+        yield SharedAnswers(chunks, lambda _: [0])
 
 
 def store(cache, chunks):

@@ -1,6 +1,7 @@
 """Faults that tests inject into an engine's workers, as vLLM's `worker_extension_cls`."""
 
 import os
+from collections import Counter
 
 from pinfold.engines import loads
 from pinfold.engines.chunks import Chunks
@@ -28,20 +29,19 @@ class WorkerFaults:
         loads.monotonic = lambda: sum(SKIPPED_S)
 
     def drop_stores_after(self, count):
-        """Take each store's blocks back after `count` chunks, as a step that needs them does."""
-        from pinfold.engines.vllm.worker import TransferWorker
+        """Drop each store after `count` chunks, as a step that needs its blocks does."""
+        from pinfold.engines.stores import StorePipeline
 
-        download_batch = TransferWorker._download_batch
+        copy_next = StorePipeline._copy_next
+        copied = Counter()
 
-        def download_and_drop(worker, job, batch, rows):
-            def copy_row(piece, row, after):
-                CpuCopier.copy_blocks_to_host(worker._downloader, piece, row, after)
-                job.is_dropped = row is rows[:count][-1]
+        def copy_and_drop(pipeline, store, row):
+            if copied[store] == count:
+                pipeline.reclaim({store.job: None}, 0)
+            copied[store] += 1
+            return copy_next(pipeline, store, row)
 
-            worker._downloader.copy_blocks_to_host = copy_row
-            return download_batch(worker, job, batch, rows)
-
-        TransferWorker._download_batch = download_and_drop
+        StorePipeline._copy_next = copy_and_drop
 
 
 def call_workers(engine, method, *args):

@@ -28,8 +28,8 @@ def swap_two_shards(_):
 
     split = TransferWorker._split_into_shards
 
-    def split_and_swap(worker, piece):
-        shards = split(worker, piece)
+    def split_and_swap(*args):
+        shards = split(*args)
         if len(shards) > 1:
             one, other, *_ = shards
             shards[one], shards[other] = shards[other], shards[one]

@@ -17,13 +17,16 @@ from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.engines.lookups import KeyTemplate, Lookup, SharedAnswers
+from pinfold.engines.vllm.guards import find_connector_args_on_call_stack
 from pinfold.engines.vllm.model import (
     build_engine_identity,
     build_tier_identity,
+    describe_settings_and_layers,
     get_model_name,
     log,
 )
 from pinfold.engines.vllm.request_lookup import RequestLookup
+from pinfold.engines.vllm.survey import Survey
 from pinfold.settings.units import parse_duration_ms
 from pinfold.system.clock import monotonic
 
@@ -133,7 +136,7 @@ class Prompt:
 class Catalog:
     """A base class of the managers that vLLM's scheduler calls. No method blocks on the cluster.
 
-    A chunk is stored as `shards` groups of at most `shard_bytes` each, and needs all of them.
+    A chunk is stored as shards of at most `shard_bytes` each, and needs all of them.
     """
 
     medium = Medium.STORAGE
@@ -146,34 +149,35 @@ class Catalog:
         vllm_config: Any,
         layout: dict[str, Any],
         shard_bytes: int,
-        shards: int = 1,
+        surveys: Sequence[Survey],
     ) -> None:
         """Identify the model and connect. Without `vllm_config`, only the model's path is known."""
         check_options_are_strings(tenant=options.tenant, handoff_wait=options.handoff_wait)
         self.locality = None if options.locality is None else Locality(options.locality)
         self._tenant = options.tenant
         self._shard_bytes = shard_bytes
-        self._shards = shards
+        # A secondary tier gets no configuration, but its connector has one.
+        engine = vllm_config or next(find_connector_args_on_call_stack("vllm_config"), None)
+        self.may_store = engine is None or engine.kv_transfer_config.kv_role != "kv_consumer"
         self._handoff_s = parse_duration_ms(options.handoff_wait) / 1_000
         path = (
             spec.config.model.name
             if vllm_config is None
             else get_model_name(vllm_config.model_config)
         )
-        identify = (
-            partial(build_tier_identity, path)
-            if vllm_config is None
-            else partial(build_engine_identity, vllm_config)
-        )
+        if vllm_config is not None:
+            identify = partial(build_engine_identity, vllm_config, layout, surveys)
+        else:
+            parts = describe_settings_and_layers(engine, layout, surveys) if engine else {}
+            identify = partial(build_tier_identity, path, layout | parts)
         self.identity = identify(
-            layout,
             model=options.model,
             revision=options.revision,
             revision_file=options.revision_file,
         )
         self._chunks = options.connect(path)
         self._chunks.log_data_path(log)
-        self._answers = SharedAnswers(self._chunks, shards)
+        self._answers = SharedAnswers(self._chunks, self._list_shards)
         self._prompts: dict[str, Prompt] = {}
         self.token_counts = Counter[str]()
         # Lookups must not queue behind transfers.
@@ -230,14 +234,17 @@ class Catalog:
         blocks = count_chunk_blocks(self._shard_bytes)
         return KeyTemplate(self._tenant, self.identity.name, adapter, prompt.root, blocks)
 
+    def _list_shards(self, chunk: bytes) -> Sequence[int]:
+        """Return the numbers of a chunk's shards."""
+        return (0,)
+
     def _make_keys(self, template: KeyTemplate, chunks: Iterable[bytes]) -> list[Key]:
         """Return the keys of all shards, chunk by chunk."""
-        shards = range(self._shards)
-        return [template.make_key(chunk, shard) for chunk in chunks for shard in shards]
-
-    def _combine_shard_results(self, found: Sequence[bool]) -> list[bool]:
-        """Reduce results in the order of `_make_keys` to one per chunk."""
-        return [all(found[i : i + self._shards]) for i in range(0, len(found), self._shards)]
+        return [
+            template.make_key(chunk, shard)
+            for chunk in chunks
+            for shard in self._list_shards(chunk)
+        ]
 
     def mark_requests_stale(self, is_stale: bool) -> None:
         """Make all unfinished requests bypass pinfold, or use it again."""

@@ -148,10 +148,26 @@ def select_upload_function(page_sizes: Sequence[int], is_pinned: bool) -> Callab
     return upload
 
 
+def map_layer_specs(group: Any) -> dict[str, Any]:
+    """Return the spec of each layer of a KV cache group.
+
+    In 0.32, only the workers know the specs. The scheduler has the first layer's for all.
+    """
+    holder = getattr(group, "kv_cache_spec", group)  # since 0.35, the group itself has them
+    if hasattr(holder, "kv_cache_specs"):
+        return dict(holder.kv_cache_specs)
+    return dict.fromkeys(group.layer_names, holder)
+
+
 def list_layer_specs(group: Any) -> list[Any]:
     """Return the specs of a KV cache group's layers. Equal ones may appear once."""
-    holder = getattr(group, "kv_cache_spec", group)  # since 0.35, the group itself has them
+    holder = getattr(group, "kv_cache_spec", group)
     return list(holder.kv_cache_specs.values()) if hasattr(holder, "kv_cache_specs") else [holder]
+
+
+def list_manager_params(group: Any) -> list[Any]:
+    """Return what a group has besides its specs, such as its window. In 0.32, the specs have it."""
+    return [group.manager_config.params] if hasattr(group, "manager_config") else []
 
 
 def list_layer_managers(group: Any) -> list[type]:
@@ -167,15 +183,18 @@ def _sees_all_allocated_blocks(scheduler: Any) -> bool:
     return hasattr(scheduler, "_groups_sharing_offload_pool")  # since 0.35
 
 
-def list_scheduler_fields(scheduler: Any) -> list[str]:
-    """Return the fields of `OffloadingConnectorScheduler` that only this version must have."""
-    return [] if _sees_all_allocated_blocks(scheduler) else ["_current_batch_allocated_block_ids"]
+WRITTEN_BLOCKS: Final = (
+    "_current_batch_write_candidate_block_ids"
+    if _HAS_STEP_END
+    else "_current_batch_allocated_block_ids"
+)
+"""The field of `OffloadingConnectorScheduler` with the blocks that the next step may overwrite."""
 
 
 def report_allocated_blocks(scheduler: Any, block_ids: Iterable[int]) -> None:
     """Make the step wait for the stores that still read these blocks."""
     if not _sees_all_allocated_blocks(scheduler):
-        scheduler._current_batch_allocated_block_ids.update(filter(None, block_ids))
+        getattr(scheduler, WRITTEN_BLOCKS).update(filter(None, block_ids))
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 )
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
-from pinfold.engines.vllm.compat import report_allocated_blocks
+from pinfold.engines.vllm.compat import WRITTEN_BLOCKS, report_allocated_blocks
 from pinfold.engines.vllm.model import describe_unsupported_vllm
 from pinfold.engines.vllm.worker import TransferWorker
 
@@ -108,3 +108,25 @@ def report_blocks_of_non_offloaded_groups(scheduler: Any, scheduler_output: Any)
         for index, block_ids in enumerate(groups or ()):
             if index not in offloaded:
                 report_allocated_blocks(scheduler, block_ids)
+
+
+def build_meta_with_reused_blocks(
+    scheduler: Any, scheduler_output: Any, build: Callable[[Any], Any]
+) -> Any:
+    """Call `build`, and add `TransferWorker.reused_blocks` to the metadata that it returns.
+
+    vLLM asks for whole jobs to be flushed. It keeps watching the other blocks of a store that it
+    flushes because of a reused block, but not those of a preempted request or after a reset.
+    """
+    unwatched = set(scheduler._current_batch_jobs_to_flush)
+    written = getattr(scheduler, WRITTEN_BLOCKS)  # `build` adds to this set, and then replaces it
+    meta = build(scheduler_output)
+    for request in scheduler_output.preempted_req_ids or ():
+        if status := scheduler._req_status.get(request):
+            unwatched |= status.transfer_jobs
+    watched = scheduler._block_id_to_pending_jobs
+    meta.reused_blocks = {}
+    for block in written & watched.keys():
+        for job in watched[block] - unwatched:
+            meta.reused_blocks.setdefault(job, set()).add(block)
+    return meta

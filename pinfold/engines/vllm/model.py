@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import platform
+from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
@@ -26,6 +29,13 @@ from pinfold.engines.identity import (
 )
 from pinfold.engines.versions import describe_unsupported, read_identity_fields, require_attributes
 from pinfold.engines.vllm import compat
+from pinfold.engines.vllm.settings import (
+    SETTINGS,
+    read_changed_lora_settings,
+    read_changed_settings,
+)
+from pinfold.engines.vllm.shards import has_context_parallelism, has_draft_model
+from pinfold.engines.vllm.survey import Survey
 from pinfold.engines.vllm.tested import TESTED
 
 ENGINE: Final = f"vLLM {__version__}"
@@ -33,6 +43,16 @@ CHUNK_FORMAT: Final = 2
 """The chunk format version, which is part of every identity. Increment it when chunks that earlier
 releases stored must not be loaded.
 """
+PLAIN_SPECS: Final = frozenset(
+    {
+        "AttentionSpec",
+        "ChunkedLocalAttentionSpec",
+        "FullAttentionSpec",
+        "MLAAttentionSpec",
+        "SlidingWindowSpec",
+    }
+)
+"""The KV specs that follow from the identity's other parts."""
 log = init_logger("vllm.pinfold")
 require_vllm_attributes = partial(require_attributes, ENGINE, tested=TESTED)
 describe_unsupported_vllm = partial(describe_unsupported, ENGINE, tested=TESTED)
@@ -81,7 +101,7 @@ def build_tier_identity(
             path,
         )
         try:
-            return Weights(path, identify_model_weights(path).revision)
+            return Weights(path, identify_model_weights(path, log=log).revision)
         except Unidentified:
             return Weights(path, "unidentified")
 
@@ -89,9 +109,19 @@ def build_tier_identity(
 
 
 def build_engine_identity(
-    config: Any, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
+    config: Any,
+    layout: dict[str, Any],
+    surveys: Sequence[Survey] = (),
+    *,
+    model: str,
+    revision: str,
+    revision_file: str,
 ) -> Identity:
-    """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`."""
+    """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`.
+
+    The parts that are named here are always present, as in the identities of stored chunks. A new
+    setting needs no entry: `describe_settings_and_layers` includes it.
+    """
     target = config.model_config
     load = config.load_config
     parts = layout | {
@@ -114,6 +144,7 @@ def build_engine_identity(
         # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
+    parts |= describe_settings_and_layers(config, layout, surveys)
     return Identity(
         model or get_model_name(target),
         parts,
@@ -124,6 +155,52 @@ def build_engine_identity(
         dummy=load.load_format == "dummy",
         log=log,
     )
+
+
+def describe_settings_and_layers(
+    config: Any, layout: dict[str, Any], surveys: Sequence[Survey]
+) -> dict[str, Any]:
+    """Return the identity parts that a plain attention model with default settings does not have.
+
+    The workers' settings count, because vLLM changes some there, and their hosts can differ.
+    """
+    layers = [layer for survey in surveys for layer in survey.layers.values()]
+    is_plain = all(layer["spec"] in PLAIN_SPECS for layer in layers)
+    conditions = {
+        "recurrent layers": not is_plain,  # as far as pinfold knows, any other layer may be one
+        "context parallelism": has_context_parallelism(config),
+        "a draft model": has_draft_model(config),
+    }
+    traits = {trait for trait, holds in conditions.items() if holds}
+    settings = [
+        {name: value for name, value in each.items() if SETTINGS.may_change_kv(name, traits)}
+        for each in [survey.settings for survey in surveys] or [read_changed_settings(config)]
+    ]
+    parts = {"settings": _merge_ranks(settings)} if any(settings) else {}
+    if not layers:
+        return parts
+    # vLLM omits this field if engines of other tensor-parallel sizes share the chunks.
+    is_portable = "parallel_agnostic" not in layout["layout"]
+    ranks = [survey.describe_layers(with_heads=not is_portable) for survey in surveys]
+    log.info("pinfold: KV cache layers: %s", _summarize_layers(ranks))
+    default_backends = _list_default_backends(config)
+    if traits or any(layer["backend"] not in default_backends for layer in layers):
+        parts["layers"] = hash_json_value(_merge_ranks(ranks))
+    return parts
+
+
+def _merge_ranks(values: list[Any]) -> Any:
+    """Return the value that all ranks have, or else that of each."""
+    return values[0] if all(value == values[0] for value in values) else values
+
+
+def _summarize_layers(ranks: Sequence[dict[str, Any]]) -> str:
+    """Return each distinct description once, after the number of its layers."""
+    names_by_text = defaultdict[str, set[str]](set)
+    for layers in ranks:
+        for name, layer in layers.items():
+            names_by_text[json.dumps(layer, sort_keys=True)].add(name)
+    return "; ".join(f"{len(names)} of {text}" for text, names in names_by_text.items())
 
 
 def get_model_name(model_config: Any) -> str:
@@ -151,6 +228,7 @@ def _identify_weights(config: Any, model: Any, load: Any) -> Weights:
         commit,
         load_format=load.load_format,
         loaded_ns=_engine_start_ns(config),
+        log=log,
     )
 
 
@@ -191,14 +269,18 @@ def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:
         "use_non_causal",
         optional=compat.OPTIONAL_ATTENTION_FIELDS,
     )
-    try:
-        parts["backend"] = [backend.get_name() for backend in get_current_attn_backends(config, [])]
-    except (ValueError, RuntimeError, AssertionError):
-        # No default backend fits, so the layers chose their backends by device.
-        parts["backend"] = [config.attention_config.backend, current_platform.get_device_name()]
+    parts["backend"] = _list_default_backends(config)
     if current_platform.is_cpu():  # the CPU backend packs KV for the instruction set
         parts["cpu"] = [platform.machine(), current_platform._is_amx_tile_supported()]
     return parts | _read_fields(config, optional=compat.OPTIONAL_ENGINE_FIELDS)
+
+
+def _list_default_backends(config: Any) -> list[Any]:
+    try:
+        return [backend.get_name() for backend in get_current_attn_backends(config, [])]
+    except (ValueError, RuntimeError, AssertionError):
+        # No default backend fits, so the layers chose their backends by device.
+        return [config.attention_config.backend, current_platform.get_device_name()]
 
 
 def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
@@ -241,6 +323,7 @@ class LoraAdapterRegistry:
         self._settings = _read_fields(
             config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
         )
+        self._settings |= read_changed_lora_settings(config)
         self._paths: dict[int, str] = {}
         self._weights_by_path: dict[str, Weights] = {}
         self._uncertain: set[str] = set()
@@ -255,6 +338,7 @@ class LoraAdapterRegistry:
                 path,
                 find_cached_hub_commit(path, file="adapter_config.json"),
                 loaded_ns=self._started_ns,
+                log=log,
             )
             first_path = self._paths.setdefault(lora.lora_int_id, path)
             if first_path == path and self._weights_by_path.setdefault(path, weights) == weights:

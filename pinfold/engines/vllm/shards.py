@@ -19,6 +19,22 @@ def _refuse(what: str) -> NoReturn:
     raise ValueError(f"pinfold: the option shards does not support {what}; remove the option")
 
 
+def has_draft_model(config: Any) -> bool:
+    speculative = config.speculative_config
+    return speculative is not None and speculative.method not in SPECULATION_WITHOUT_KV
+
+
+def has_context_parallelism(config: Any) -> bool:
+    parallel = config.parallel_config
+    sizes = parallel.decode_context_parallel_size, parallel.prefill_context_parallel_size
+    return bool(max(sizes) > 1)
+
+
+def is_quantized_while_loading(model: Any) -> bool:
+    """Each rank then chooses its scales from its own part of the weights."""
+    return bool(model.quantization) and model.model_arch_config.quantization_config is None
+
+
 def check_engine_can_be_sharded(config: Any, shards: Any, *, uses_pool: bool) -> None:
     """Raise ValueError unless the engine's KV is the same at every tensor-parallel size."""
     model = config.model_config
@@ -29,12 +45,11 @@ def check_engine_can_be_sharded(config: Any, shards: Any, *, uses_pool: bool) ->
         _refuse("vLLM's staging pool")
     if parallel.pipeline_parallel_size > 1:
         _refuse("pipeline parallelism")
-    if max(parallel.decode_context_parallel_size, parallel.prefill_context_parallel_size) > 1:
+    if has_context_parallelism(config):
         _refuse("context parallelism")
-    speculative = config.speculative_config
-    if speculative is not None and speculative.method not in SPECULATION_WITHOUT_KV:
-        _refuse(f"the draft model of the speculative method {speculative.method}")
-    if model.quantization and model.model_arch_config.quantization_config is None:
+    if has_draft_model(config):
+        _refuse(f"the draft model of the speculative method {config.speculative_config.method}")
+    if is_quantized_while_loading(model):
         _refuse("quantization during loading, whose scales depend on the tensor-parallel size")
     if model.use_mla and shards != 1:
         raise ValueError(f"pinfold: the option shards must be 1 for an MLA model, not {shards}")

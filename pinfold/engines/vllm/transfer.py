@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any, Final
 
@@ -33,12 +32,16 @@ class Transfer:
     """The device blocks of each chunk."""
     sources: dict[bytes, str] = field(factory=dict)
     """For a load, where the lookup found each chunk."""
-    routes: list[PackedRoutes] = field(factory=list)
+    routes: dict[int, PackedRoutes] = field(factory=dict)
     """For a load, the packed routes of each shard. A worker unpacks only its own."""
     cached: CachedShards = field(factory=dict)
     """For a store, the shards to skip."""
     late_answer: int = 0
     """If nonzero, the store's lookup is pending, and a later step sends `cached` under this ID."""
+    repeats: dict[int, int] = field(factory=dict)
+    """For the groups of `pieces` in which consecutive shards are equal, the number of those shards.
+    Only the first is stored, and their workers all load that one.
+    """
 
     def assign_blocks(self, blocks: Any, blocks_per_chunk: int) -> None:
         """Divide the blocks of vLLM's `GPULoadStoreSpec` among the chunks."""
@@ -55,8 +58,8 @@ class Transfer:
                 first = 0
 
 
-def pack_routes(routes: Iterable[Route | None]) -> PackedRoutes:
-    return [_list_route_fields(route) for route in routes if route]
+def pack_route(route: Route) -> tuple[Any, ...]:
+    return tuple(_list_route_fields(route))
 
 
 def unpack_routes(packed: PackedRoutes) -> list[Route]:

@@ -1,0 +1,239 @@
+"""Stores from a paged KV cache: one thread copies blocks into a window, and others send them.
+
+The engine keeps running meanwhile, and can want some of the blocks back. Their shards are then
+copied first. Those that are not copied in time are dropped, and the rest of the store goes on.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain
+from threading import Condition
+from typing import Any, Final, NamedTuple
+
+from attrs import define, field
+
+from pinfold.engines.chunks import Chunks
+from pinfold.engines.jobs import Job, pair_keys_with_rows
+from pinfold.engines.lookups import CachedShards, KeyTemplate
+from pinfold.engines.paged import BlockCopier, Piece, TransferWindow
+from pinfold.system.clock import monotonic
+
+STORE_TIMEOUT_MS: Final = 10_000
+"""How long a store may take to copy its blocks, unless the option `timeout` is set."""
+DEVICE_POLL_S: Final = 0.001
+EXPIRY_POLL_S: Final = 0.05
+Blocks = Collection[int] | None
+"""The IDs of the blocks that the engine wants back from a store, or None for all."""
+
+
+class Offer(NamedTuple):
+    """A shard that the engine wants stored. Its cache key is made later, in another thread."""
+
+    chunk: bytes
+    shard: int
+    piece: Piece
+
+    def has_any(self, blocks: Blocks) -> bool:
+        return blocks is None or any(block in blocks for block in self.piece.block_ids)
+
+
+@define(eq=False)
+class _Store:
+    job: Job
+    template: KeyTemplate
+    parents: Mapping[bytes, bytes]
+    queued: deque[Offer]
+    urgent: deque[Offer] = field(factory=deque)
+    """The shards whose blocks the engine is waiting for."""
+    copying: Offer | None = None
+    is_answered: bool = False
+    """Whether the cached shards are known. Until then, only urgent ones are copied."""
+    is_complete: bool = True
+    error: Exception | None = None
+    result: Future[bool] = field(factory=Future)
+
+
+class StorePipeline:
+    """Copies stores in their order of arrival, and sends batches of up to `batch_rows` shards."""
+
+    def __init__(
+        self,
+        chunks: Chunks,
+        window: TransferWindow,
+        copier: BlockCopier,
+        batch_rows: int,
+        timeout_ms: int,
+    ) -> None:
+        self._chunks = chunks
+        self._window = window
+        self._copier = copier
+        self._batch_rows = batch_rows
+        self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
+        self.copy_thread = ThreadPoolExecutor(1, "pinfold-copy")
+        # Guards the stores. The window calls back with its own lock held, so never hold this one
+        # during a call of the window.
+        self._changed = Condition()
+        self._stores: dict[Job, _Store] = {}
+
+    def start(
+        self,
+        job: Job,
+        template: KeyTemplate,
+        offers: Sequence[Offer],
+        parents: Mapping[bytes, bytes],
+    ) -> None:
+        """Queue a store, which waits for `skip_cached`. `parents` has each chunk's predecessor."""
+        store = _Store(job, template, parents, deque(offers))
+        job.steps.append(store.result)
+        with self._changed:
+            self._stores[job] = store
+        self.copy_thread.submit(self._copy_until_idle)
+
+    def skip_cached(self, job: Job, cached: CachedShards | None) -> None:
+        """Let a store proceed with the shards that are not cached. None drops it."""
+        with self._changed:
+            if (store := self._stores.get(job)) is None:
+                return
+            if cached is None:
+                self._drop(store, store.queued)
+            else:
+                missing = [o for o in store.queued if o.shard not in cached.get(o.chunk, ())]
+                self._chunks.count_outcomes(["existed"] * (len(store.queued) - len(missing)))
+                store.queued = deque(missing)
+            store.is_answered = True
+            self._changed.notify_all()
+
+    def reclaim(self, wanted: Mapping[Job, Blocks], wait_s: float) -> None:
+        """Return once the stores no longer read these blocks. Call it in the engine's thread.
+
+        This waits for as long as the device has earlier work, then for `wait_s`, and then for one
+        shard's copy at most.
+        """
+        with self._changed:
+            stores = {self._stores[job]: wanted[job] for job in wanted if job in self._stores}
+            for store, blocks in stores.items():
+                store.urgent += [offer for offer in store.queued if offer.has_any(blocks)]
+                store.queued = deque(offer for offer in store.queued if not offer.has_any(blocks))
+            self._changed.notify_all()
+
+            def are_blocks_free() -> bool:
+                return not any(
+                    store.urgent or (store.copying and store.copying.has_any(blocks))
+                    for store, blocks in stores.items()
+                )
+
+            if are_blocks_free():
+                return
+            # The engine's next step cannot begin before this event, so waiting for it is free.
+            earlier_work = self._copier.record_cuda_event()
+            while earlier_work is not None and not earlier_work.query():
+                if self._changed.wait_for(are_blocks_free, DEVICE_POLL_S):
+                    return
+            self._changed.wait_for(are_blocks_free, wait_s)
+            for store in stores:
+                self._drop(store, store.urgent)
+            self._changed.notify_all()
+            self._changed.wait_for(are_blocks_free)
+
+    def _drop(self, store: _Store, offers: deque[Offer]) -> None:
+        self._chunks.count_outcomes(["dropped"] * len(offers))
+        store.is_complete &= not offers
+        offers.clear()
+
+    def _copy_until_idle(self) -> None:
+        while store := self._await_next_store():
+            try:
+                self._copy_batch(store)
+            except Exception as error:  # noqa: BLE001  # reported through the result
+                with self._changed:
+                    store.error = error
+                    self._drop(store, store.urgent)
+                    self._drop(store, store.queued)
+                    self._changed.notify_all()
+
+    def _await_next_store(self) -> _Store | None:
+        with self._changed:
+            while True:
+                self._end_finished_stores()
+                if (store := self._select_store()) or not self._stores:
+                    return store
+                self._changed.wait(EXPIRY_POLL_S)
+
+    def _end_finished_stores(self) -> None:
+        """Call only between batches: a result must not be set before its last batch is a step."""
+        for job, store in list(self._stores.items()):
+            if monotonic() > job.started_s + self._timeout_s:
+                self._drop(store, store.urgent)
+                self._drop(store, store.queued)
+                self._changed.notify_all()
+            if store.urgent or store.queued:
+                continue
+            del self._stores[job]
+            if store.error is None:
+                store.result.set_result(store.is_complete)
+            else:
+                store.result.set_exception(store.error)
+
+    def _select_store(self) -> _Store | None:
+        stores = self._stores.values()
+        urgent = (store for store in stores if store.urgent)
+        ready = (store for store in stores if store.queued and store.is_answered)
+        return next(chain(urgent, ready), None)
+
+    def _copy_batch(self, store: _Store) -> None:
+        """Copy shards into the window until another store comes first, and start sending them.
+
+        Whole runs are sent together if the window has enough free rows, and otherwise shorter ones.
+        """
+
+        def is_overtaken() -> bool:
+            with self._changed:
+                self._end_finished_stores()
+                return self._select_store() is not store
+
+        wanted = min(len(store.urgent) + len(store.queued), self._batch_rows)
+        rows = self._window.take(wanted, is_overtaken)
+        batch: list[Offer] = []
+        try:
+            while len(batch) < len(rows) and (offer := self._copy_next(store, rows[len(batch)])):
+                batch.append(offer)
+        finally:
+            self._window.release(rows[len(batch) :])
+            if batch:
+                sending = self._chunks.submit(self._send, store, batch, rows[: len(batch)])
+                store.job.steps.append(sending)
+
+    def _copy_next(self, store: _Store, row: Any) -> Offer | None:
+        with self._changed:
+            if self._select_store() is not store:
+                return None
+            offer = store.copying = (store.urgent or store.queued).popleft()
+        try:
+            if len(offer.piece.block_ids) != self._copier.blocks_per_chunk:
+                raise ValueError("the engine asked to store a partly filled chunk")
+            self._copier.copy_blocks_to_host(offer.piece, row, store.job.after)
+        finally:
+            with self._changed:
+                store.copying = None
+                self._changed.notify_all()
+        store.job.size_bytes += self._copier.chunk_bytes[offer.piece.group]
+        return offer
+
+    def _send(self, store: _Store, batch: Iterable[Offer], rows: Sequence[Any]) -> bool:
+        try:
+            shards = []
+            for chunk, shard, piece in batch:
+                key = store.template.make_key(chunk, shard)
+                if parent := store.parents.get(chunk):
+                    self._chunks.link([store.template.make_key(parent, shard), key])
+                shards.append((key, piece))
+            return all(self._chunks.store(pair_keys_with_rows(self._copier, shards, rows)))
+        finally:
+            self._window.release(rows)
+
+    def close(self) -> None:
+        """Wait for the copies. The caller must first reclaim all blocks."""
+        self.copy_thread.shutdown()
