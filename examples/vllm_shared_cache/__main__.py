@@ -3,9 +3,9 @@
     python examples/vllm_shared_cache    # on a CPU, with a small model
     python examples/vllm_shared_cache --device cuda --model Qwen/Qwen3-8B -- --kv-cache-dtype fp8
 
-Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts. The first
-engine runs without pinfold, the second stores its KV, and the third loads it. Prints a report, and
-exits with 1 if tokens differ or a prompt misses. Needs vLLM and
+Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts, some of them
+concurrently. The first engine runs without pinfold, the second stores its KV, and the third loads
+it. Prints a report, and exits with 1 if tokens differ or a prompt misses. Needs vLLM and
 `pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
 """
 
@@ -22,9 +22,12 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
 from importlib.metadata import version
+from math import ceil, inf
 from pathlib import Path
 from shutil import which
 from statistics import median
@@ -54,6 +57,14 @@ prefix, and rounding cannot make their outputs differ.
 OUTPUT_TOKENS = 16
 REFERENCES = {"computed and stored": "computed", "pinfold": "its own cache"}
 """Each source of KV with pinfold, and the source without pinfold that must give equal tokens."""
+CONCURRENT_PROMPTS = range(-8, 0)
+PROMPTS_IN_KV_CACHE = 3
+"""Fewer than the concurrent ones, so that blocks are reused while pinfold copies them."""
+NOISE_FACTOR = 3
+LOGPROB_TOLERANCE_MIN = 0.02
+"""A batch changes the rounding. Log probabilities may differ by this much, or by `NOISE_FACTOR`
+times as much as they do without pinfold.
+"""
 REPORTED_FLAGS = ("-size", "dtype", "-backend", "quantization", "-utilization")
 """The endings of the vLLM flags whose values are reported. Others could be secrets or paths."""
 
@@ -62,6 +73,16 @@ class Completion(NamedTuple):
     first_token_s: float
     cached_tokens: int
     tokens: list[int]
+    logprobs: Sequence[Mapping[str, float]] = ()
+    """For each token, the log probabilities of the likeliest ones. Only for concurrent prompts."""
+
+
+class Samples(NamedTuple):
+    """Completions by the source of the prompt's KV."""
+
+    single: dict[str, list[Completion]]
+    """The first of each list is a warm-up."""
+    concurrent: dict[str, list[Completion]]
 
 
 def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
@@ -85,7 +106,7 @@ class Engine:
         self.port = port
         self.prompt_tokens = chunks * CHUNK_TOKENS + TAIL_TOKENS
 
-    def complete_prompt(self, number: int) -> Completion:
+    def complete_prompt(self, number: int, logprobs: int | None = None) -> Completion:
         """Complete the prompt with this number, which shares no prefix with any other."""
         request = {
             "prompt": " ".join(
@@ -97,6 +118,8 @@ class Engine:
             "ignore_eos": True,
             "temperature": 0,
             "return_token_ids": True,
+            "logprobs": logprobs,
+            "return_tokens_as_token_ids": True,
             "stream": True,
             "stream_options": {"include_usage": True},
         }
@@ -111,6 +134,7 @@ class Engine:
             first_token_s = 0.0
             cached = 0
             tokens = []
+            top = []
             for line in response:
                 if not line.startswith(b"data: {"):
                     continue
@@ -118,10 +142,28 @@ class Engine:
                 event = json.loads(line[6:])
                 if "error" in event:
                     raise SystemExit(f"a request failed: {event['error']}")
-                tokens += [token for choice in event["choices"] for token in choice["token_ids"]]
+                for choice in event["choices"]:
+                    tokens += choice["token_ids"]
+                    top += (choice.get("logprobs") or {}).get("top_logprobs", [])
                 details = (event.get("usage") or {}).get("prompt_tokens_details") or {}
                 cached = details.get("cached_tokens") or cached
-        return Completion(first_token_s, cached, tokens)
+        return Completion(first_token_s, cached, tokens, top)
+
+    def complete_concurrent_prompts(self, threads: int = len(CONCURRENT_PROMPTS)) -> list[Completion]:
+        with ThreadPoolExecutor(threads) as clients:
+            return list(clients.map(partial(self.complete_prompt, logprobs=5), CONCURRENT_PROMPTS))
+
+    def make_small_cache_flags(self) -> list[str]:
+        """Return the flags that give another engine a KV cache for `PROMPTS_IN_KV_CACHE`."""
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=START_S)) as connection:
+            connection.request("GET", "/metrics")
+            metrics = connection.getresponse().read().decode()
+        blocks = re.search(r'num_gpu_blocks="(\d+)"', metrics)
+        prompts = re.search(r'kv_cache_max_concurrency="([\d.]+)"', metrics)
+        if not (blocks and prompts) or float(prompts[1]) <= PROMPTS_IN_KV_CACHE:
+            return []
+        wanted = ceil(PROMPTS_IN_KV_CACHE * int(blocks[1]) / float(prompts[1]))
+        return [f"--num-gpu-blocks-override={wanted + 1}"]  # vLLM reserves one
 
     def is_healthy(self) -> bool:
         """Return whether the engine's health endpoint responds with 200."""
@@ -134,7 +176,9 @@ class Engine:
 
 
 @contextmanager
-def run_vllm_server(args: argparse.Namespace, log: Path, endpoint: str = "") -> Iterator[Engine]:
+def run_vllm_server(
+    args: argparse.Namespace, log: Path, endpoint: str = "", flags: Sequence[str] = ()
+) -> Iterator[Engine]:
     """Start `vllm serve`, with pinfold unless `endpoint` is "". Yield it once it is healthy."""
     log_progress(f"starting an engine {'with' if endpoint else 'without'} pinfold; log: {log}")
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -144,7 +188,7 @@ def run_vllm_server(args: argparse.Namespace, log: Path, endpoint: str = "") -> 
     command += [f"--max-model-len={engine.prompt_tokens + OUTPUT_TOKENS}"]
     if endpoint:
         command += ["--kv-transfer-config", json.dumps(make_kv_transfer_config(endpoint))]
-    command += [*(CPU_FLAGS if args.device == "cpu" else []), *args.vllm_flags]
+    command += [*(CPU_FLAGS if args.device == "cpu" else []), *flags, *args.vllm_flags]
     environment = os.environ | LOCAL_ONLY | (CPU_ENVIRONMENT if args.device == "cpu" else {})
     with (
         log.open("wb") as output,
@@ -177,25 +221,62 @@ def wait_until_chunks_stored(cache: pinfold.Connection, before: int) -> int:
     return previous
 
 
-def complete_prompts(args: argparse.Namespace, folder: Path) -> dict[str, list[Completion]]:
-    """Return the completions by the source of the prompt's KV. Each first one is a warm-up."""
+def complete_prompts(args: argparse.Namespace, folder: Path) -> Samples:
     numbers = range(args.rounds + 1)
-    samples: dict[str, list[Completion]] = defaultdict(list)
+    single: dict[str, list[Completion]] = defaultdict(list)
+    concurrent: dict[str, list[Completion]] = {}
     with run_vllm_server(args, folder / "reference.log") as engine:
         for number in numbers:
-            samples["computed"].append(engine.complete_prompt(number))
-            samples["its own cache"].append(engine.complete_prompt(number))
+            single["computed"].append(engine.complete_prompt(number))
+            single["its own cache"].append(engine.complete_prompt(number))
+        concurrent["computed"] = engine.complete_concurrent_prompts()
+        concurrent["one at a time"] = engine.complete_concurrent_prompts(threads=1)
+        flags = engine.make_small_cache_flags()
     options = ClusterOptions(("n1",), folder / "cluster", {"node.dram": args.dram}, stores=())
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
-        with run_vllm_server(args, folder / "store.log", cluster.endpoint) as engine:
-            chunks = 0
+        with run_vllm_server(args, folder / "store.log", cluster.endpoint, flags) as engine:
+            # These come first, so that a full node evicts them and not the timed prompts.
+            concurrent["computed and stored"] = engine.complete_concurrent_prompts()
+            chunks = wait_until_chunks_stored(cache, 0)
             for number in numbers:
-                samples["computed and stored"].append(engine.complete_prompt(number))
+                single["computed and stored"].append(engine.complete_prompt(number))
                 chunks = wait_until_chunks_stored(cache, chunks)
                 log_progress(f"{chunks} runs of chunks in pinfold")
-        with run_vllm_server(args, folder / "load.log", cluster.endpoint) as engine:
-            samples["pinfold"] = [engine.complete_prompt(number) for number in numbers]
-    return samples
+        with run_vllm_server(args, folder / "load.log", cluster.endpoint, flags) as engine:
+            single["pinfold"] = [engine.complete_prompt(number) for number in numbers]
+            concurrent["pinfold"] = engine.complete_concurrent_prompts()
+    return Samples(single, concurrent)
+
+
+def measure_difference(ours: Completion, reference: Completion) -> float:
+    """Return the largest difference in log probability, up to the first token that differs.
+
+    That token counts by how far the reference ranks it behind its own, which is 0 for a tie.
+    """
+    differences = [0.0]
+    for token, expected, top, expected_top in zip(
+        ours.tokens, reference.tokens, ours.logprobs, reference.logprobs, strict=True
+    ):
+        name = f"token_id:{token}"
+        in_reference = expected_top.get(name, -inf)
+        differences.append(abs(top[name] - in_reference))
+        if token != expected:
+            differences.append(expected_top[f"token_id:{expected}"] - in_reference)
+            break
+    return max(differences)
+
+
+def list_wrong_concurrent_outputs(samples: Mapping[str, Sequence[Completion]]) -> list[str]:
+    references = samples["one at a time"]
+    noise = list(map(measure_difference, samples["computed"], references))
+    tolerance = max([LOGPROB_TOLERANCE_MIN, *(NOISE_FACTOR * each for each in noise if each < inf)])
+    return [
+        f"concurrent prompt {number}: '{name}' gave {ours.tokens}, and vLLM alone {theirs.tokens}; "
+        f"log probabilities differ by {difference:.3f}, and rounding explains {tolerance:.3f}"
+        for name in ("computed and stored", "pinfold")
+        for number, (ours, theirs) in enumerate(zip(samples[name], references, strict=True))
+        if (difference := measure_difference(ours, theirs)) > tolerance
+    ]
 
 
 def list_wrong_outputs(samples: Mapping[str, Sequence[Completion]]) -> list[str]:
@@ -273,9 +354,13 @@ def main() -> int:
     if not args.json:  # first, so that the report of a failed start has it
         print(*[f"{name + ':':13} {value}" for name, value in setup.items()], sep="\n", flush=True)
     with TemporaryDirectory(prefix="pinfold-") as folder:
-        samples = complete_prompts(args, Path(folder))
+        samples, concurrent = complete_prompts(args, Path(folder))
         logs = "".join(log.read_text(errors="replace") for log in Path(folder).glob("*.log"))
-    problems = (wrong := list_wrong_outputs(samples)) + list_missing_hits(samples)
+    wrong = list_wrong_outputs(samples) + list_wrong_concurrent_outputs(concurrent)
+    problems = wrong + list_missing_hits(samples)
+    concurrent_hits = sum(each.cached_tokens > 0 for each in concurrent["pinfold"])
+    if not concurrent_hits:
+        problems.append("no concurrent prompt came from pinfold; raise --dram")
     if problems:
         log_progress("\n".join(line for line in logs.splitlines() if "pinfold: " in line))
     table = {
@@ -292,6 +377,7 @@ def main() -> int:
     print(f"\n{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
     for name, row in table.items():
         print(f"{name:20} {row['first_token_s']:10.3f} s {row['cached_tokens']:20.0f}")
+    print(f"{concurrent_hits} of {len(concurrent['pinfold'])} concurrent prompts came from pinfold")
     if "pinfold: cannot pin" in logs:
         print("pinning failed, so the copies used pageable memory")
     print("ANSWERS DIFFER" if wrong else "the same answer", *problems, sep="\n")

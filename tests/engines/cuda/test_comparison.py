@@ -12,13 +12,26 @@ from tests.engines.helpers import ROOT
 EXAMPLE = import_module("examples.vllm_shared_cache.__main__")
 
 
-def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512):
+def make_concurrent(first_token=1, first=-0.5, second=-3.0, cached=0):
+    """The model gives the tokens 1 and 2 these log probabilities."""
+    top = {"token_id:1": first, "token_id:2": second}
+    return [EXAMPLE.Completion(1.0, cached, [first_token], [top])]
+
+
+def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, **concurrent):
     """Rounding gives the engine without pinfold other tokens from its own cache."""
-    return {
+    single = {
         "computed": [EXAMPLE.Completion(1.0, 0, [1, 2])] * 2,
         "its own cache": [EXAMPLE.Completion(0.1, own_cached, [1, 3])] * 2,
         "computed and stored": [EXAMPLE.Completion(1.0, 0, list(stored))] * 2,
         "pinfold": [EXAMPLE.Completion(0.2, cached, list(loaded))] * 2,
+    }
+    second = concurrent.get("second", -3.0)
+    return single, {
+        "one at a time": make_concurrent(second=second),
+        "computed": make_concurrent(first=-0.55, second=second),
+        "computed and stored": make_concurrent(second=second),
+        "pinfold": make_concurrent(**{"cached": concurrent.pop("hit", 512)} | concurrent),
     }
 
 
@@ -30,6 +43,11 @@ def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512):
         ({"loaded": (1, 2)}, False, 1),
         ({"cached": 256}, True, 1),
         ({"cached": 0, "own_cached": 0}, True, 1),
+        ({"first": -0.6}, True, 0),
+        ({"first": -0.9}, False, 1),
+        ({"first_token": 2}, False, 1),
+        ({"first_token": 2, "second": -0.51}, True, 0),
+        ({"hit": 0}, True, 1),
     ],
 )
 def test_comparison_fails_on_wrong_tokens_or_a_miss(
