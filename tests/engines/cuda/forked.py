@@ -7,6 +7,12 @@ import traceback
 from contextlib import suppress
 from tempfile import NamedTemporaryFile
 
+import pytest
+
+NEEDS_STAND_IN = pytest.mark.skipif(
+    not os.environ.get("PINFOLD_CUDA_STAND_IN"), reason="run tests/engines/cuda/run"
+)
+
 
 def _call_scenario(pipe, log, name, args, options):
     from tests.engines.cuda import scenarios

@@ -4,15 +4,20 @@ A fork server imports this module once. The results come from the runtime's own 
 """
 
 import ctypes
+import multiprocessing
+import time
 
 import torch
 import vllm.v1.worker.gpu_worker  # noqa: F401  imported before the fork, to save time
 from vllm import LLM, SamplingParams
 from vllm.distributed.kv_transfer import ensure_kv_transfer_shutdown
 from vllm.model_executor.models import registry
+from vllm.v1.executor import multiproc_executor
 
 import pinfold
+from tests.engines.cuda.simulated_device import SimulatedDevice
 from tests.engines.forked import make_prompt
+from tests.engines.patches import use_adapters_of
 from tests.support.embed_hosts import start_threads
 from tests.support.processes import wait_until
 
@@ -31,6 +36,15 @@ ENGINE = {
     "max_num_batched_tokens": 1_024,
     "max_num_seqs": 4,
     "gpu_memory_utilization": 0.25,
+}
+SIMULATED_ENGINE = ENGINE | {
+    "attention_config": {},
+    "max_model_len": 16_384,
+    "max_num_batched_tokens": 8_192,
+    "max_num_seqs": 16,
+    "enable_extensible_kv_cache": False,
+    "gpu_memory_utilization": 0.5,
+    "disable_log_stats": False,
 }
 
 
@@ -85,6 +99,70 @@ def serve_prompt_twice(model, can_pin=True, **options):
     }
     core.shutdown()
     return result | {"scheduler_contexts": list_contexts()}
+
+
+class SimulatedEngine:
+    """An engine whose forward pass is only a time on a `SimulatedDevice`."""
+
+    def __init__(self, model, kv_cache_bytes=3 << 30, adapters=None, **options):
+        if adapters:
+            use_adapters_of(adapters, None)
+        multiproc_executor.get_mp_context = lambda: multiprocessing.get_context("fork")
+        self.device = SimulatedDevice(kv_cache_bytes)
+        self.device.install()
+        self._llm = LLM(str(model), **SIMULATED_ENGINE | options)
+        self._core = self._llm.llm_engine.engine_core.engine_core
+
+    def ask(self, *prompts, tokens=2, is_cold=True):
+        """Return the cached tokens of each prompt, after all stores have ended."""
+        assert not is_cold or self._llm.reset_prefix_cache()
+        sampling = SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
+        requests = [{"prompt_token_ids": prompt} for prompt in prompts]
+        outputs = self._llm.generate(requests, sampling, use_tqdm=False)
+        while self._core.scheduler.has_requests() or self._core.batch_queue:
+            self._llm.llm_engine.step()
+            time.sleep(0.002)
+        return [output.num_cached_tokens for output in outputs]
+
+    def count_dropped_chunks(self):
+        return sum(
+            metric.value
+            for metric in self._llm.get_metrics()
+            if metric.name == "vllm:pinfold_chunks" and metric.labels["outcome"] == "dropped"
+        )
+
+
+def start_simulated_engine(model, **options):
+    SimulatedEngine(model, **options)
+    return True
+
+
+def repeat_long_prompt(model, prompt_tokens, **options):
+    """Return the tokens of a repeated prompt that vLLM's own cache has, and that pinfold has."""
+    engine = SimulatedEngine(model, **options)
+    prompt = make_prompt(1, prompt_tokens)
+    assert engine.ask(prompt) == [0]
+    [own] = engine.ask(prompt, is_cold=False)
+    [loaded] = engine.ask(prompt)
+    return own, loaded
+
+
+def queue_eight_prompts(model, step_s, copy_s, **options):
+    """Serve them together on a busy device with slow copies, and then again from the cluster."""
+    engine = SimulatedEngine(model, kv_cache_bytes=1 << 30, **options)
+    engine.ask(make_prompt("warm-up"))
+    prompts = [make_prompt(number, 3_000 + 137 * number) for number in range(8)]
+    engine.device.token_s = step_s / SIMULATED_ENGINE["max_num_batched_tokens"]
+    engine.device.copy_s = copy_s
+    engine.ask(*prompts, tokens=4)
+    idle_waits_s = list(engine.device.idle_waits_s)
+    engine.device.token_s = engine.device.copy_s = 0
+    cached = engine.ask(*prompts)
+    return {
+        "cached": cached,
+        "idle_waits_s": idle_waits_s,
+        "dropped": engine.count_dropped_chunks(),
+    }
 
 
 def use_pool_on_second_device():

@@ -6,26 +6,14 @@ import re
 import socket
 import subprocess
 import sys
-from unittest.mock import patch
 
 import pytest
 
 from pinfold import Tier
-from tests.engines.cuda.forked import run_scenario
+from tests.engines.cuda.forked import NEEDS_STAND_IN, run_scenario
 from tests.engines.helpers import ROOT, SLOW, make_kv_transfer_config
 
-pytestmark = pytest.mark.skipif(
-    not os.environ.get("PINFOLD_CUDA_STAND_IN"), reason="run tests/engines/cuda/run"
-)
-ENVIRONMENT = {
-    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
-    "VLLM_ALLOW_INSECURE_SERIALIZATION": "1",
-    "VLLM_USE_FLASHINFER_SAMPLER": "0",
-    "VLLM_ALLREDUCE_USE_SYMM_MEM": "0",
-    "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
-    "TORCHDYNAMO_DISABLE": "1",
-    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # keeps CUDA usable after a fork
-}
+pytestmark = NEEDS_STAND_IN
 SHAPE = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
@@ -47,12 +35,6 @@ MLA = {
     "num_experts_per_tok": 2,
 }
 LLAMA_8B_KV = {"num_hidden_layers": 32, "num_attention_heads": 8, "num_key_value_heads": 8}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def stand_in_environment():
-    with patch.dict(os.environ, ENVIRONMENT):
-        yield
 
 
 def serve_prompt_twice(folder, shape, **options):
