@@ -9,6 +9,7 @@ from attrs import define, field
 
 from pinfold import CallFailed, connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.engines.drafts import MTP, add_mtp_layer, make_eagle
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import (
     EMBEDDINGS,
@@ -20,7 +21,15 @@ from tests.engines.helpers import (
     make_tokenizer,
 )
 from tests.engines.patches import use_tcp
-from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MODELS, NGRAM, Variation
+from tests.engines.variations import (
+    ENGINE_OPTIONS,
+    LAYOUTS,
+    MODELS,
+    MORE_MODELS,
+    NGRAM,
+    Setting,
+    Variation,
+)
 from tests.support.processes import wait_until
 
 BLOCK_FACTOR = {"window": 2, "mla": 2, "recurrent": 2}
@@ -50,7 +59,7 @@ class References:
         self.adapters = [(n, make_lora(folder / f"lora-{n}", n)) for n in (1, 2)]
 
     def get_model(self, variation, weights):
-        name = "image" if variation.task == "image" else variation.family
+        name = "image" if variation.task == "image" else variation.model
         folder = self._folder / f"{name}-{weights}"
         seed = 7 if weights == "original" else 8
         if folder.exists():
@@ -58,10 +67,24 @@ class References:
         if name == "image":
             return make_image_model(folder, seed)
         make_tokenizer().save_pretrained(folder)
-        return make_model(folder, seed, **MODELS[name])
+        make_model(folder, seed, **(MODELS | MORE_MODELS)[name])
+        if name.endswith("MTP"):
+            add_mtp_layer(folder)
+        return folder
 
-    def get_engine(self, variation, weights):
+    def make_speculative_config(self, variation, setting):
+        changes = dict(setting.draft)
+        if variation.task == "eagle":
+            seed = changes.pop("seed", 3)
+            target = self.get_model(variation, "original")
+            return make_eagle(self._folder / f"eagle-{seed}", target, seed) | changes
+        return {"speculation": NGRAM, "mtp": MTP | changes}.get(variation.task)
+
+    def get_engine(self, variation, weights, setting):
+        """The reference has no draft model, which must change no token."""
         options = TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
+        if not setting.is_neutral and not setting.draft:
+            options |= setting.flags | {"environment": setting.environment}
         key = self.get_model(variation, weights), str(options)
         if key not in self._engines:
             started = start_engine(key[0], "", kv_transfer_config=None, **options)
@@ -80,6 +103,8 @@ class Scenario:
     _rng: random.Random = field(init=False)
     _weights: str = "original"
     """Those of the running engine."""
+    _setting: Setting = field(init=False)
+    """That of the running engine."""
     _uuids: dict = field(factory=dict)
     _expected: dict = field(factory=dict)
 
@@ -131,6 +156,8 @@ class Scenario:
                     self._ask(llm, prompt)
                 self._run_batch(llm, cluster, cache, prompts)
         reusable = (len(undisturbed["tokens"]) - 1) // chunk_tokens * chunk_tokens
+        if variation.task in ("eagle", "mtp"):  # vLLM 0.32 recomputes the last chunk of a hit
+            reusable -= chunk_tokens
         if variation.is_shared:
             assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
 
@@ -159,8 +186,10 @@ class Scenario:
         transfer["kv_connector_module_path"] = self.connector_module
         options = options | LAYOUTS[engine.layout] | engine.flags | {"kv_transfer_config": transfer}
         options |= TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
-        if variation.task == "speculation":
-            options["speculative_config"] = NGRAM
+        self._setting = engine.setting
+        options |= engine.setting.flags | {"environment": engine.setting.environment}
+        if draft := self.references.make_speculative_config(variation, engine.setting):
+            options["speculative_config"] = draft
         patches = (*self.patches, use_tcp) if engine.uses_tcp else self.patches
         model = self.references.get_model(variation, "original")
         with start_engine(model, "", patches=patches, **options) as llm:
@@ -220,8 +249,8 @@ class Scenario:
 
     def _check_answer(self, prompt, answer):
         """Require equal tokens, up to a position where the reference has a numerical tie."""
-        if (key := (self._weights, str(prompt))) not in self._expected:
-            reference = self.references.get_engine(self.variation, self._weights)
+        if (key := (self._weights, str(prompt), self._setting.is_neutral)) not in self._expected:
+            reference = self.references.get_engine(self.variation, self._weights, self._setting)
             self._expected[key] = reference.ask(prompt, salt=uuid4().hex, tokens=NEW_TOKENS, top=5)
         expected = self._expected[key]
         tolerance = TOLERANCE.get(self.variation.family, 0.002)

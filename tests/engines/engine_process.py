@@ -11,6 +11,7 @@ import time
 import traceback
 from functools import partial
 from itertools import count
+from unittest.mock import patch
 
 import tests.engines.newest_on_cpu  # noqa: F401
 
@@ -20,11 +21,13 @@ import vllm.v1.worker.cpu_worker  # noqa: F401  imported before the fork, to sav
 from PIL import Image
 from vllm import LLM, EngineArgs, PoolingParams, SamplingParams
 from vllm.lora.request import LoRARequest
+from vllm.model_executor.models import registry
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
 
 FORK = multiprocessing.get_context("fork")
 multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
+registry._run_in_subprocess = lambda inspect: inspect()  # and for each new architecture
 SMALL = {
     "skip_tokenizer_init": True,
     "dtype": "float32",
@@ -136,13 +139,16 @@ class Engine:
             self.settle()
         return describe_output(output)
 
-    def add_requests(self, prompts, tokens):
+    def add_requests(self, prompts, tokens, params=None):
         """Add requests without running them, and return their IDs."""
         names = [f"submitted-{next(self._request_ids)}" for _ in prompts]
         for name, prompt in zip(names, prompts, strict=True):
             [request] = self.llm.renderer.render_cmpl([make_request(prompt)])
             self.llm.llm_engine.add_request(
-                name, request, self._make_params(tokens), lora_request=make_lora_request(prompt)
+                name,
+                request,
+                self._make_params(tokens, params),
+                lora_request=make_lora_request(prompt),
             )
         self._requests += self.core.scheduler.requests.values()
         return names
@@ -172,6 +178,20 @@ class Engine:
         while self.core.scheduler.requests:
             self.llm.llm_engine.step()
             time.sleep(0.002)
+
+    def ask_with_proposals(self, prompt, **options):
+        """Like `ask`, and add the tokens that the draft model proposed in each step."""
+        scheduler = self.core.scheduler
+        schedule = scheduler.schedule
+        proposals = []
+
+        def schedule_and_record(*args, **kwargs):
+            step = schedule(*args, **kwargs)
+            proposals.extend(map(list, step.scheduled_spec_decode_tokens.values()))
+            return step
+
+        with patch.object(scheduler, "schedule", schedule_and_record):
+            return self.ask(prompt, **options) | {"proposals": proposals}
 
     def count_preemptions(self):
         """Count those of the requests passed to `submit`."""
@@ -240,6 +260,9 @@ class Engine:
 
     def count_running_requests(self):
         return len(self.core.scheduler.running)
+
+    def list_request_states(self):
+        return [request.status.name for request in self.core.scheduler.requests.values()]
 
     def start_request(self, prompt):
         """Start a request and leave it running."""

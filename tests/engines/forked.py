@@ -34,6 +34,7 @@ class EngineProxy:
     def kill(self):
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.kill()  # it may not have its group yet
         self.process.join()
 
     def __getattr__(self, method):

@@ -47,6 +47,8 @@ and the page faults of a prefill differ between engines.
 """
 SLOW = pytest.mark.nightly
 """Marks tests that `make engines` runs but CI skips."""
+ALWAYS_LOAD = {"recompute_slow_loads": False, "timeout": "60s"}
+"""Connector options with which a hit is loaded however slow the host is."""
 IMAGES = {"skip_tokenizer_init": False, "skip_mm_profiling": True}
 """vLLM's options for the model of `make_image_model`."""
 EMBEDDINGS = {"runner": "pooling", "convert": "embed", "skip_tokenizer_init": False}
@@ -94,7 +96,8 @@ def read_command_from_docs(engine: str, endpoint: str) -> list[str]:
     page = "vllm.md" if engine == "vllm" else "others.md"
     text = (ROOT / "docs" / "engines" / page).read_text(encoding="utf-8")
     commands = re.findall(r"^```console\n\$ (.*?)^```", text, re.DOTALL | re.MULTILINE)
-    [command] = [each for each in commands if "tcp://HOST:7400" in each and engine in each]
+    alone = [each for each in commands if "MultiConnector" not in each]
+    [command] = [each for each in alone if "tcp://HOST:7400" in each and engine in each]
     return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
 
 

@@ -3,6 +3,7 @@
 The workers are forked from that process, so they inherit them.
 """
 
+import sys
 import time
 from abc import abstractmethod, update_abstractmethods
 from importlib import import_module
@@ -20,6 +21,24 @@ def use_tcp(_):
 def use_adapters_of(tree, _):
     """Import `pinfold.engines` from another checkout."""
     import_module("pinfold.engines").__path__[:] = [f"{tree}/pinfold/engines"]
+
+
+def import_from(folder, _):
+    sys.path.append(str(folder))
+
+
+def skip_last_layer_in_loads(_):
+    """A mutant: once the self-test has passed, loads leave out the last layer, a draft model's."""
+    from pinfold.engines.loads import LoadPipeline
+
+    upload = LoadPipeline._upload
+
+    def upload_and_erase(pipeline, load, batch, rows):
+        upload(pipeline, load, batch, rows)
+        for _, piece in batch:
+            pipeline._copier._groups[piece.group][-1][piece.block_ids] = 0
+
+    LoadPipeline._upload = upload_and_erase
 
 
 def swap_two_shards(_):

@@ -21,6 +21,7 @@ VLLM_SAMPLE = [
     "test_vllm_fences.py",
     "test_vllm_internals.py",
     "test_vllm_lookups.py",
+    "test_vllm_settings.py",
 ]
 VLLM = [
     "test_vllm.py",
@@ -29,6 +30,7 @@ VLLM = [
     "test_vllm_internals.py",
     "test_vllm_recompute.py",
     "test_vllm_reuse.py",
+    "test_vllm_settings.py",
     "test_vllm_shards.py",
     "test_vllm_tier.py",
     "test_vllm_weights.py",
@@ -38,6 +40,8 @@ VLLM_MODELS = [
     PATHS,
     SEED.format(57),  # recurrent layers
     SEED.format(76),  # images
+    "test_vllm_identity.py::test_chunks_of_release_0_6_hit_unless_they_may_be_wrong",
+    "test_vllm_nixl.py",
     "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
     "test_vllm_weights.py::test_update_makes_the_identity_private_without_a_reset",
 ]

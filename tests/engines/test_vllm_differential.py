@@ -12,6 +12,10 @@ equal up to a numerical tie, and log probabilities and embeddings within 0.002 (
 recurrent model, which runs in bfloat16). CI runs three seeds, and one of them on vLLM 0.36 too. The
 test must fail with two swapped shards, and with the adapters of releases 0.3 and 0.4.
 
+Twenty more seeds draw two engines that differ in one flag or variable, some with EAGLE or MTP. The
+second must give the tokens of a reference with its own setting, and must hit if that is neutral.
+This must fail with the adapter of release 0.6.
+
 It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
@@ -26,7 +30,7 @@ from tests.compatibility.releases import extract_release
 from tests.engines.differential import References, Scenario, WrongAnswer
 from tests.engines.helpers import SLOW, require_engine
 from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use_adapters_of
-from tests.engines.variations import draw_equal_engines, draw_variation
+from tests.engines.variations import draw_differing_engines, draw_equal_engines, draw_variation
 
 pytestmark = require_engine("vllm")
 CI_SEEDS = (8, 12, 60)
@@ -47,17 +51,35 @@ def draw(seed):
     return draw_variation(seed, can_speculate=not IS_NEWEST)
 
 
-def list_seeds():
+def list_seeds(count, in_ci):
     if chosen := os.environ.get("PINFOLD_SEEDS"):
         return [int(seed) for seed in chosen.split()]
-    return [pytest.param(seed, marks=() if seed in CI_SEEDS else SLOW) for seed in range(80)]
+    return [pytest.param(seed, marks=() if seed in in_ci else SLOW) for seed in range(count)]
 
 
-@pytest.mark.parametrize("seed", list_seeds())
+@pytest.mark.parametrize("seed", list_seeds(80, CI_SEEDS))
 def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
     scenario = Scenario(seed, draw(seed), references)
     scenario.run(tmp_path / "cluster")
     print(f"seed {seed}: {scenario.counts}")
+
+
+@pytest.mark.parametrize("seed", list_seeds(20, in_ci=()))
+def test_engine_with_another_setting_misses_or_gives_its_own_tokens(references, seed, tmp_path):
+    from tests.engines.newest_on_cpu import IS_NEWEST
+
+    scenario = Scenario(seed, draw_differing_engines(seed, not IS_NEWEST), references)
+    scenario.run(tmp_path / "cluster")
+    print(f"seed {seed}: {scenario.counts}")
+
+
+@SLOW
+def test_scenarios_detect_the_state_layout_of_release_0_6(references, tmp_path):
+    extract_release("d1c0b22", tmp_path)
+    patches = (partial(use_adapters_of, tmp_path),)
+    scenario = Scenario(1, draw_differing_engines(1), references, patches=patches)
+    with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
+        scenario.run(tmp_path / "cluster")
 
 
 @SLOW

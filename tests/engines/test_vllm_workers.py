@@ -5,8 +5,16 @@ import time
 import pytest
 
 from pinfold import connect
+from tests.engines.drafts import make_eagle, skip_without_speculation
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import SLOW, list_run_lengths, make_model, require_engine
+from tests.engines.helpers import (
+    ALWAYS_LOAD,
+    SLOW,
+    list_run_lengths,
+    make_kv_transfer_config,
+    make_model,
+    require_engine,
+)
 from tests.engines.probes import change_one_weight, reset_prefix_cache_twice
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
 from tests.support.processes import wait_until
@@ -22,6 +30,11 @@ def store_prompts(model, endpoint, prompts, extra=None, **options):
     """Return the answers of an engine that computes and stores the prompts one by one."""
     with start_engine(model, endpoint, extra, **options) as llm:
         return [llm.ask(prompt, tokens=1) for prompt in prompts]
+
+
+def count_stored_bytes(cluster):
+    with connect(cluster.endpoint) as cache:
+        return sum(line.size_bytes for line in cache.list_groups().groups)
 
 
 def list_tokens(answers):
@@ -89,6 +102,55 @@ def test_replicated_kv_is_stored_once(cluster, tmp_path, family, shards):
     store_prompts(model, cluster.endpoint, [make_prompt(1)], **options)
     with connect(cluster.endpoint) as cache:
         assert sum(list_run_lengths(cache)) == 2 * shards
+
+
+@SLOW
+@pytest.mark.parametrize(("draft_heads", "copies"), [(None, 1), (1, 1), (2, 2)])
+def test_repeated_kv_heads_are_stored_once(cluster, tmp_path, draft_heads, copies):
+    """With two heads, each rank has one of the draft's, like one of the target's."""
+    model = make_model(tmp_path / "model", num_key_value_heads=1)
+    options = dict(LAYOUTS["tensor parallel"])
+    if draft_heads:
+        skip_without_speculation()
+        like = make_model(tmp_path / "like", num_key_value_heads=draft_heads)
+        options["speculative_config"] = make_eagle(tmp_path / "draft", like)
+    prompt = make_prompt(1, 900)
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
+        computed = llm.ask_with_proposals(prompt)
+        assert llm.reset("plain")
+        loaded = llm.ask_with_proposals(prompt)
+    assert loaded["cached"] == 768
+    assert (loaded["tokens"], loaded["proposals"]) == (computed["tokens"], computed["proposals"])
+    layer_bytes = 768 * 2 * 64 * 4  # tokens, K and V, one head, float32
+    assert count_stored_bytes(cluster) == copies * (2 + bool(draft_heads)) * layer_bytes
+
+
+def test_hybrid_stores_repeated_heads_once_and_the_state_of_each_rank(cluster, tmp_path):
+    model = make_model(tmp_path / "model", family="Qwen3Next", num_key_value_heads=1)
+    options = LAYOUTS["tensor parallel"] | ENGINE_OPTIONS["recurrent"]
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
+        prompt = make_prompt(1, 4 * llm.chunk_tokens() + 1)
+        llm.ask(prompt)
+        from_own_cache = llm.ask(prompt)
+        assert llm.reset("plain")
+        assert llm.ask(prompt) == from_own_cache
+    assert from_own_cache["cached"] == len(prompt) - 1
+    with connect(cluster.endpoint) as cache:
+        assert list_run_lengths(cache) == [1, 1, 4], "two states, and one chain"
+
+
+@pytest.mark.parametrize(
+    "extra", [{}, pytest.param({"eviction_policy": "lru"}, marks=SLOW)], ids=["workers", "pool"]
+)
+def test_consumer_loads_but_stores_nothing(cluster, model, extra):
+    store_prompts(model, cluster.endpoint, [make_prompt(1)], extra)
+    stored_bytes = count_stored_bytes(cluster)
+    transfer = make_kv_transfer_config(cluster.endpoint, **extra) | {"kv_role": "kv_consumer"}
+    with start_engine(model, "", kv_transfer_config=transfer) as llm:
+        assert llm.check(make_prompt(1)) == 512
+        answer = llm.ask(make_prompt(2), params={"do_remote_decode": True})
+    assert not answer["params"], "a decode engine must not wait for its chunks"
+    assert count_stored_bytes(cluster) == stored_bytes
 
 
 @SLOW

@@ -4,6 +4,7 @@ import random
 
 from attrs import field, frozen
 
+from tests.engines.drafts import MTP_SHAPE
 from tests.engines.forked import RESETS
 
 MODELS = {
@@ -12,6 +13,11 @@ MODELS = {
     "mla": {"family": "DeepseekV2"},
     "recurrent": {"family": "Qwen3Next"},
 }
+MORE_MODELS = {
+    "recurrent with MTP": MTP_SHAPE,
+    "recurrent with one KV head": {"family": "Qwen3Next", "num_key_value_heads": 1},
+}
+"""Variants of the family that their name starts with."""
 ENGINE_OPTIONS = {
     "mla": {"compilation_config": {"custom_ops": ["none"]}},
     "recurrent": {"dtype": "bfloat16"},
@@ -32,23 +38,67 @@ NGRAM = {
 
 
 @frozen
+class Setting:
+    """A flag or a variable in which the second engine differs from the first."""
+
+    flags: dict = field(factory=dict)
+    environment: dict = field(factory=dict)
+    draft: dict = field(factory=dict)
+    """Entries of `speculative_config`, and the `seed` of the draft model's weights."""
+    is_neutral: bool = False
+
+
+YARN = {
+    "rope_type": "yarn",
+    "factor": 4.0,
+    "original_max_position_embeddings": 4096,
+    "rope_theta": 10000.0,
+}
+STATE_LAYOUT = Setting(environment={"VLLM_SSM_CONV_STATE_LAYOUT": "DS"})
+ANY_MODEL = (
+    Setting({"block_size": 64}),
+    Setting({"prefix_caching_hash_algo": "sha256_cbor"}),
+    Setting(environment={"VLLM_FLOAT32_MATMUL_PRECISION": "high"}),
+    Setting({"max_num_seqs": 2}, is_neutral=True),
+    Setting({"max_model_len": 896}, is_neutral=True),
+    Setting({"seed": 1}, is_neutral=True),
+    Setting(environment={"VLLM_SERVICE_HOST": "10.0.0.1"}, is_neutral=True),
+    Setting(environment={"VLLM_NIXL_SIDE_CHANNEL_PORT": "5700"}, is_neutral=True),
+)
+DIFFERENCES = (
+    ("text", "full", (Setting({"hf_overrides": {"rope_parameters": YARN}}), *ANY_MODEL)),
+    ("text", "recurrent", (STATE_LAYOUT,)),
+    ("eagle", "full", (Setting(draft={"num_speculative_tokens": 3}, is_neutral=True),)),
+    ("text", "window", (Setting({"disable_hybrid_kv_cache_manager": True}), *ANY_MODEL[:2])),
+    ("mtp", "recurrent with MTP", (Setting(draft={"num_speculative_tokens": 3}), STATE_LAYOUT)),
+    ("text", "mla", ANY_MODEL[1:]),
+    ("eagle", "full", (Setting(draft={"seed": 4}), *ANY_MODEL)),
+    ("text", "recurrent with one KV head", (STATE_LAYOUT, *ANY_MODEL[3:])),
+    ("mtp", "recurrent with MTP", ANY_MODEL[3:]),
+    ("text", "window", (Setting(environment=STATE_LAYOUT.environment, is_neutral=True),)),
+)
+"""Tasks and models, each with the settings of which a seed draws one."""
+
+
+@frozen
 class EngineChoice:
-    """The choices of one engine. Only `layout` can change its identity."""
+    """The choices of one engine. Only `layout` and `setting` can change its identity."""
 
     layout: str
     flags: dict = field(factory=dict)
     tier: str = "dram"
     uses_tcp: bool = False
+    setting: Setting = Setting(is_neutral=True)
 
 
 @frozen
 class Variation:
     """A model, two engines, and what their users do."""
 
-    family: str
+    model: str
     engines: tuple
     task: str = "text"
-    """"text", "lora", "speculation", "pooling" or "image"."""
+    """"text", "lora", "speculation" with n-grams, "eagle", "mtp", "pooling" or "image"."""
     extra: dict = field(factory=dict)
     """Options of both connectors."""
     names_images: bool = False
@@ -57,8 +107,15 @@ class Variation:
     """The first engine's reset after each batch, as `(kind, weights to load or None)`."""
 
     @property
+    def family(self):
+        return self.model.split()[0]
+
+    @property
     def is_shared(self):
-        return self.engines[0].layout == self.engines[1].layout or "shards" in self.extra
+        first, second = self.engines
+        return second.setting.is_neutral and (
+            first.layout == second.layout or "shards" in self.extra
+        )
 
 
 def draw_equal_engines(seed):
@@ -111,6 +168,18 @@ def draw_variation(seed, can_speculate=True):
         weights = [None]
     resets = tuple((rng.choice(RESETS), rng.choice(weights)) for _ in range(3))
     return Variation(family, engines, task, extra, task == "image" and rng.random() < 0.3, resets)
+
+
+def draw_differing_engines(seed, can_speculate=True):
+    """Two engines that differ in one setting. Ten consecutive seeds cover `DIFFERENCES`."""
+    rng = random.Random(f"difference {seed}")
+    rows = [row for row in DIFFERENCES if can_speculate or row[0] == "text"]
+    task, model, settings = rows[seed % len(rows)]
+    has_two_ranks = model.endswith("one KV head") or rng.random() < 0.2
+    layout = "tensor parallel" if has_two_ranks else "one worker"
+    flags = {"async_scheduling": rng.random() < 0.5} if task == "text" else {}
+    second = EngineChoice(layout, flags, setting=rng.choice(settings))
+    return Variation(model, (EngineChoice(layout, flags), second), task)
 
 
 def _draw_flags(rng, task, family):

@@ -1,0 +1,58 @@
+"""Whole vLLM engines with a draft model.
+
+A wrong draft KV changes no token, because the model verifies each proposal. So these tests also
+compare the proposals.
+"""
+
+import pytest
+
+from tests.engines.drafts import MTP, MTP_SHAPE, add_mtp_layer, make_eagle, skip_without_speculation
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import ALWAYS_LOAD, SLOW, make_model, require_engine
+from tests.engines.patches import skip_last_layer_in_loads
+
+pytestmark = require_engine("vllm")
+PROMPT = make_prompt(1, 900)
+
+
+def make_model_with_draft(folder, method):
+    """Return the model, and vLLM's options for it."""
+    skip_without_speculation()
+    if method == "eagle":
+        model = make_model(folder / "model")
+        return model, {"speculative_config": make_eagle(folder / "draft", model)}
+    model = make_model(folder / "model", **MTP_SHAPE)
+    add_mtp_layer(model)
+    return model, {"speculative_config": MTP, "dtype": "bfloat16"}
+
+
+def select_output(answer):
+    return answer["tokens"], answer["proposals"]
+
+
+@pytest.mark.parametrize("method", [pytest.param("eagle", marks=SLOW), "mtp"])
+def test_draft_model_hits_with_equal_tokens_and_proposals(cluster, tmp_path, method):
+    model, options = make_model_with_draft(tmp_path, method)
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
+        assert llm.ask(PROMPT)["cached"] == 0
+        from_own_cache = llm.ask_with_proposals(PROMPT)
+        assert llm.reset("plain")
+        after_reset = llm.ask_with_proposals(PROMPT)
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
+        after_restart = llm.ask_with_proposals(PROMPT)
+    assert from_own_cache["proposals"]
+    assert after_reset["cached"] == after_restart["cached"] == 768
+    assert select_output(after_reset) == select_output(from_own_cache)
+    assert select_output(after_restart) == select_output(from_own_cache)
+
+
+@SLOW
+def test_proposals_show_a_lost_draft_layer(cluster, tmp_path):
+    model, options = make_model_with_draft(tmp_path, "eagle")
+    patches = [skip_last_layer_in_loads]
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, patches=patches, **options) as llm:
+        computed = llm.ask_with_proposals(PROMPT)
+        assert llm.reset("plain")
+        loaded = llm.ask_with_proposals(PROMPT)
+    assert loaded["tokens"] == computed["tokens"]
+    assert loaded["proposals"] != computed["proposals"]
