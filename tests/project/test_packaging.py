@@ -133,7 +133,8 @@ def test_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if ".dist-info/" not in name]
     worlds = {f"pinfold/worlds/{path.name}" for path in (ROOT / "specs/worlds").iterdir()}
-    assert sorted(names) == sorted(installed_modules() | worlds | {"pinfold/py.typed"})
+    tables = {str(path.relative_to(ROOT)) for path in (ROOT / "pinfold/engines").rglob("*.toml")}
+    assert sorted(names) == sorted(installed_modules() | worlds | tables | {"pinfold/py.typed"})
 
 
 @pytest.mark.processes
