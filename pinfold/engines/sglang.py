@@ -32,7 +32,6 @@ TESTED: Final = ("0.5.23", "1.0.1")
 with explain_import_errors("SGLang", "sglang", TESTED):
     import torch
     from sglang.srt import runtime_context
-    from sglang.srt.arg_groups.fields.model import Model
     from sglang.srt.mem_cache import utils as page_hashes
     from sglang.srt.mem_cache.hicache_storage import (
         HiCacheStorage,
@@ -133,17 +132,17 @@ class PinfoldStorage(HiCacheStorage):
     def _build_identity(self, layout: dict[str, Any], server_id: str) -> ServerIdentity:
         options = self._identity_options
         if _is_running_in_sglang_server():
-            defaults = Model(model_path="")
+            with explain_import_errors("SGLang", "sglang", TESTED):
+                # These import SGLang's scheduler and models, which library use does not need.
+                from pinfold.engines.sglang_hooks import follow_weights
+                from pinfold.engines.sglang_settings import describe_settings
             identity = build_server_identity(
                 runtime_context,
-                {name: getattr(defaults, name) for name in Model.__struct_fields__},
+                describe_settings(self._config),
                 layout | {"engine": self._engine},
                 server_id,
                 **options,
             )
-            with explain_import_errors("SGLang", "sglang", TESTED):
-                # Imports SGLang's scheduler, which library use does not need.
-                from pinfold.engines.sglang_hooks import follow_weights
             follow_weights(self, identity)
             return identity
         return ServerIdentity(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,15 +34,8 @@ MODEL_SETTINGS: Final = (
     "is_embedding",
 )
 """Model arguments that are part of the identity even at their defaults."""
-NEUTRAL_SETTINGS: Final = re.compile(
-    r"model_(path|checksum|config_parser)|revision|download_dir|trust_remote_code"
-    r"|quantization_param_path|decrypted_(draft_)?config_file|modelexpress_config"
-    r"|(remote_instance_)?weight_loader_.*|weight_cache_.*|custom_weight_loader"
-    r"|startup_weight_load_mode|checkpoint_engine_wait_weights_before_ready"
-    r"|engine_info_bootstrap_port|delete_ckpt_after_loading|modelopt_(checkpoint_save|export)_path"
-    r"|disable_normalize_embedding|inkling2_tool_call_author_name_mode"
-)
-"""Model arguments that cannot change the KV of given weights, configuration and tokens."""
+CHANGED_MODEL_SETTINGS: Final = ("quantize_and_serve", "training_free_loop")
+"""Arguments that join those if they are set, as in release 0.6, so that the digest stays."""
 
 
 class ServerIdentity(Identity):
@@ -97,7 +89,7 @@ class ServerIdentity(Identity):
 
 def build_server_identity(
     context: Any,
-    defaults: dict[str, Any],
+    settings: dict[str, Any],
     parts: dict[str, Any],
     server_id: str,
     *,
@@ -107,8 +99,8 @@ def build_server_identity(
 ) -> ServerIdentity:
     """Return the identity of the server whose arguments are in `context`.
 
-    `context` is SGLang's module `runtime_context`, and `defaults` has the default of each of its
-    model arguments. `parts` describes the engine and its KV layout.
+    `context` is SGLang's module `runtime_context`, and `settings` is the result of
+    `describe_settings`. `parts` describes the engine and its KV layout.
     """
     require_attributes(
         "SGLang",
@@ -118,6 +110,7 @@ def build_server_identity(
         "modelopt_checkpoint_restore_path",
         "checkpoint_engine_wait_weights_before_ready",
     )
+    require_attributes("SGLang", context.get_exec(), "moe.kt_weight_path")
     args = context.get_model()
     draft = context.get_spec()
     started_ns = _process_start_ns()
@@ -140,9 +133,14 @@ def build_server_identity(
             raise Unidentified(f"with {flags[0]}, they do not come from {args.model_path}")
         return identify_weights(args.model_path, args.revision, args.load_format)
 
+    settings = dict(settings)
+    model_settings = read_identity_fields("SGLang", args, *MODEL_SETTINGS)
+    for name in CHANGED_MODEL_SETTINGS:
+        if f"args.{name}" in settings:
+            model_settings[name] = settings.pop(f"args.{name}")
     parts = parts | {
         "config": extract_model_config_fields(context.process_model_config().hf_config),
-        "model": _read_model_settings(context, defaults),
+        "model": model_settings,
         "attention": context.attention_backends(),
         "draft": read_identity_fields(
             "SGLang",
@@ -161,6 +159,8 @@ def build_server_identity(
             )
         if args.quantization_param_path:
             parts["kv_scales"] = identify_weights(args.quantization_param_path, None, "auto")
+        if cpu_experts := context.get_exec().moe.kt_weight_path:
+            settings["args.kt_weight_path"] = identify_weights(cpu_experts, None, "auto")
         # Page hashes contain the LoRA adapter's ID. The ID is random for adapters loaded at run
         # time, but depends only on name and path for those given at startup, so identify their
         # weights.
@@ -171,11 +171,13 @@ def build_server_identity(
         }
     except Unidentified as error:
         log.warning(
-            "pinfold: not sharing KV with other engines: cannot identify a draft model or "
-            "adapter: %s",
+            "pinfold: not sharing KV with other engines: cannot identify a draft model, an "
+            "adapter or other additional weights: %s",
             error,
         )
         parts["private"] = server_id
+    if settings:  # absent otherwise, so that a plain server keeps the digest of release 0.6
+        parts["settings"] = settings
     if context.get_observability().forward_hooks:
         log.warning("pinfold: not sharing KV with other engines: --forward-hooks may change it")
         parts["private"] = server_id
@@ -194,27 +196,6 @@ def build_server_identity(
         dummy=args.load_format == "dummy",
         log=log,
     )
-
-
-def _read_model_settings(context: Any, defaults: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments that may change the KV, including those that pinfold does not know."""
-    args = context.get_model()
-    settings = read_identity_fields("SGLang", args, *MODEL_SETTINGS)
-    changed = {
-        name: getattr(args, name)
-        for name, default in defaults.items()
-        if getattr(args, name) != default
-        and name not in MODEL_SETTINGS
-        and not NEUTRAL_SETTINGS.fullmatch(name)
-    }
-    replays = read_identity_fields(
-        "SGLang",
-        context.get_exec().features,
-        "enable_encoder_swa_bounded_replay",
-        "enable_decoder_swa_bounded_replay",
-    )
-    enabled = {name: value for name, value in replays.items() if value}
-    return settings | changed | enabled
 
 
 def _process_start_ns() -> int:

@@ -7,6 +7,7 @@ kernels. Kernel modules that SGLang imports but never calls here are stubbed.
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -197,7 +199,11 @@ def storage_factory(empty_tenant_options, model, monkeypatch):
     # Make each storage behave as if it were in a new process.
     monkeypatch.setattr("pinfold.engines.sglang_identity._process_start_ns", time.time_ns)
 
-    def make_storage(args=None, resolved=None, **options):
+    def make_storage(args=None, resolved=None, envs=None, **options):
+        with patch.dict(os.environ, envs or {}):  # also undoes the variables that SGLang sets
+            return make_storage_in_environment(args, resolved, options)
+
+    def make_storage_in_environment(args, resolved, options):
         arguments = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
             args or {}
         )

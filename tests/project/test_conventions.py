@@ -73,7 +73,11 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
 # is needed by every command in pinfold/cli/, and by nothing outside it.
 MULTI_MODULE_LIBRARIES = {
-    "sglang": ("pinfold/engines/sglang.py", "pinfold/engines/sglang_hooks.py"),
+    "sglang": (
+        "pinfold/engines/sglang.py",
+        "pinfold/engines/sglang_hooks.py",
+        "pinfold/engines/sglang_settings.py",
+    ),
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
     "transformers": ("pinfold/engines/transformers.py", "pinfold/workloads/prompts.py"),

@@ -1,0 +1,246 @@
+"""Which arguments and environment variables keep SGLang servers from sharing pages."""
+
+import json
+import logging
+import sys
+import time
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+
+import pinfold.engines
+from tests.compatibility.releases import COMMITS, extract_release
+from tests.engines.helpers import make_model, require_engine
+from tests.engines.patches import use_adapters_of
+from tests.engines.test_sglang import (  # noqa: F401  fixtures
+    KEYS,
+    PAGES,
+    storage_factory,
+    store_pages,
+    stub_imports_fixture,
+)
+
+# ruff: noqa: F811  the imported fixture `storage_factory` is an argument of the tests
+
+pytestmark = require_engine("sglang")
+DRAFT = {"resolved": {"speculative_algorithm": "EAGLE"}}
+CONTEXT_PARALLEL = {"place": {"attn_cp_size": 2}}
+COMPRESSED = {"resolved": {"attention_backend": "dsv4"}}
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    """The options of `storage_factory` for each kind of server."""
+    import transformers
+
+    def serve_config(config, architecture, **args):
+        folder = tmp_path_factory.mktemp("config")
+        config.architectures = [architecture]
+        config.save_pretrained(folder)
+        return {"args": {"model_path": str(folder), **args}, "model": architecture, "revision": "1"}
+
+    quantized = transformers.LlamaConfig(quantization_config={"quant_method": "fp8"})
+    sparse = transformers.DeepseekV3Config(index_topk=2048, index_head_dim=128, index_n_heads=64)
+    return {
+        "plain": {},
+        "mla": serve_config(transformers.DeepseekV3Config(), "DeepseekV3ForCausalLM"),
+        "moe": serve_config(transformers.Glm4MoeConfig(), "Glm4MoeForCausalLM"),
+        "quantized": serve_config(quantized, "LlamaForCausalLM"),
+        "recurrent": serve_config(
+            transformers.Qwen3NextConfig(),
+            "Qwen3NextForCausalLM",
+            mamba_radix_cache_strategy="no_buffer",
+            disable_overlap_schedule=True,
+        ),
+        "sparse": serve_config(sparse, "DeepseekV3ForCausalLM"),
+        "compressed": COMPRESSED,
+        "draft": DRAFT,
+        "context parallel": CONTEXT_PARALLEL,
+    }
+
+
+@pytest.fixture
+def start(storage_factory, servers, monkeypatch):
+    """Starts a kind of server, with further arguments, resolved values, variables or options."""
+    # SGLang asks for it to choose the kernels of sparse attention.
+    monkeypatch.setattr("torch.cuda.get_device_capability", lambda *_: (9, 0))
+
+    def start_server(kind, **changes):
+        options = servers[kind]
+        merged = {name: options[name] | changes[name] for name in options.keys() & changes.keys()}
+        return storage_factory(**options | changes | merged)
+
+    return start_server
+
+
+def read_last_settings(caplog):
+    lines = [line for line in caplog.messages if "identity parts: " in line]
+    return json.loads(lines[-1].partition("identity parts: ")[2]).get("settings", {})
+
+
+def test_every_argument_and_variable_is_classified():
+    from sglang.srt.environ import Envs
+    from sglang.srt.server_args import ServerArgs
+
+    from pinfold.engines.sglang_settings import SETTINGS
+
+    names = [f"args.{name}" for name in ServerArgs.__struct_fields__]
+    names += [f"envs.{name}" for name in vars(Envs) if not name.startswith("_")]
+    assert {"args.mamba_ssm_dtype", "envs.SGLANG_USE_HND_KVCACHE"} <= set(names)
+    assert SETTINGS.list_unclassified(names) == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "name", "value"),
+    [
+        ("plain", "args", "enable_tf32_matmul", True),
+        ("plain", "args", "enable_precise_embedding_interpolation", True),
+        ("plain", "args", "mm_process_config", {"image": {"max_pixels": 1024}}),
+        ("plain", "resolved", "enable_quant_communications", True),
+        ("plain", "resolved", "enable_page_major_kv_layout", True),
+        ("plain", "resolved", "enable_deterministic_inference", True),
+        ("plain", "envs", "SGLANG_USE_HND_KVCACHE", "1"),
+        ("plain", "envs", "SGLANG_AITER_KV_CACHE_LAYOUT", "vectorized_5d"),
+        ("plain", "envs", "SGLANG_SKIP_SOFTMAX_PREFILL_THRESHOLD_SCALE_FACTOR", "10"),
+        ("plain", "envs", "SGLANG_PP_LAYER_PARTITION", "2"),
+        ("quantized", "args", "fp8_gemm_runner_backend", "triton"),
+        ("recurrent", "args", "mamba_ssm_dtype", "bfloat16"),
+        ("recurrent", "envs", "SGLANG_MAMBA_CONV_DTYPE", "float16"),
+        ("sparse", "envs", "SGLANG_DISABLE_DSA_INDEXER_FUSION", "1"),
+        ("compressed", "resolved", "dsv4_attn_backend", "flashmla_mega"),
+        ("compressed", "envs", "SGLANG_DSV4_KV_LAYOUT", "v41_new"),
+        ("compressed", "envs", "SGLANG_OPT_FP8_WO_A_GEMM", "0"),
+        ("draft", "resolved", "speculative_draft_window_size", 128),
+        ("context parallel", "resolved", "enable_dsa_cache_layer_split", True),
+    ],
+)
+def test_relevant_setting_splits_servers_and_is_logged(start, caplog, kind, source, name, value):
+    caplog.set_level(logging.INFO, "pinfold.engines.sglang")
+    logged = f"envs.{name}" if source == "envs" else f"args.{name}"
+    change = {source: {name: value}}
+    store_pages(start(kind))
+    assert logged not in read_last_settings(caplog)
+    changed = start(kind, **change)
+    assert changed.batch_exists(KEYS) == 0
+    assert logged in read_last_settings(caplog)
+    store_pages(changed)
+    assert start(kind, **change).batch_exists(KEYS) == PAGES
+
+
+NEUTRAL_CHANGES = [
+    {"args": {"port": 30001, "nccl_port": 30002, "base_gpu_id": 1, "random_seed": 1}},
+    {"args": {"mem_fraction_static": 0.5, "max_total_tokens": 4096, "hicache_size": 3}},
+    {"args": {"file_storage_path": "/a", "download_dir": "/b", "chunked_prefill_size": 1024}},
+    {"resolved": {"dp_size": 2, "attn_dp_size": 2}, "place": {"dp_rank": 1}},
+    {"resolved": {"disaggregation_mode": "prefill", "deepep_mode": "normal"}},
+    {"resolved": {"disaggregation_mode": "decode", "speculative_num_steps": 3, "ep_size": 2}},
+    {"resolved": {"moe_runner_backend": "flashinfer_trtllm"}},  # SGLang's choice for a device
+    {"envs": {"SGLANG_CACHE_DIR": "/c", "SGLANG_PORT": "30003", "SGLANG_OPT_USE_TOPK_V2": "0"}},
+    {"envs": {"SGLANG_USE_HND_KVCACHE": "false", "SGLANG_DSV4_KV_LAYOUT": "v4"}},  # the defaults
+    {"envs": {"SGLANG_SERVICE_HOST": "10.0.0.1"}},  # Kubernetes sets it for a service "sglang"
+]
+
+
+@pytest.mark.parametrize("kind", ["plain", "quantized", "recurrent", "draft"])
+def test_neutral_settings_do_not_split_servers(start, kind):
+    store_pages(start(kind))
+    for change in NEUTRAL_CHANGES:
+        assert start(kind, **change).batch_exists(KEYS) == PAGES, change
+
+
+def test_settings_of_other_kinds_of_models_do_not_split_servers(start):
+    store_pages(start("plain"))
+    other = start(
+        "plain",
+        args={"mamba_ssm_dtype": "bfloat16", "fp8_gemm_runner_backend": "triton"},
+        resolved={"speculative_draft_window_size": 128},
+        envs={"SGLANG_OPT_FP8_WO_A_GEMM": "0"},  # as SGLang sets it on an H100
+    )
+    assert other.batch_exists(KEYS) == PAGES
+
+
+def test_cpu_experts_are_identified_by_content(start, tmp_path):
+    def start_with_experts(name, seed):
+        return start("plain", resolved={"kt_weight_path": str(make_model(tmp_path / name, seed))})
+
+    store_pages(start_with_experts("first", 1))
+    assert start_with_experts("copy", 1).batch_exists(KEYS) == PAGES
+    assert start_with_experts("other", 2).batch_exists(KEYS) == 0
+
+
+def test_unclassified_settings_split_servers_and_no_secret_is_logged(start, caplog, monkeypatch):
+    from sglang.srt.environ import Envs, EnvStr
+
+    from pinfold.engines.sglang_settings import SETTINGS
+
+    # One variable and one argument, as a newer SGLang would add them.
+    variable = EnvStr(None)
+    variable.name = "SGLANG_NEW_TOKEN"
+    monkeypatch.setattr(Envs, variable.name, variable, raising=False)
+    monkeypatch.setattr(SETTINGS, "_neutral", SETTINGS._neutral - {"args.tool_server"})
+    caplog.set_level(logging.DEBUG, "pinfold")
+    store_pages(start("plain"))
+    keys = ["api_key", "admin_api_key", "ssl_keyfile_password", "watermark_key", "watermark_config"]
+    with_keys = start(
+        "plain", resolved=dict.fromkeys(keys, "hunter2"), envs={"EXA_API_KEY": "hunter2"}
+    )
+    assert with_keys.batch_exists(KEYS) == PAGES
+    for secret in ("hunter2", "hunter3"):
+        for logged, change in [
+            ("envs.SGLANG_NEW_TOKEN", {"envs": {"SGLANG_NEW_TOKEN": secret}}),
+            ("args.tool_server", {"resolved": {"tool_server": secret}}),
+        ]:
+            storage = start("plain", **change)
+            assert storage.batch_exists(KEYS) == 0
+            assert read_last_settings(caplog)[logged].startswith("hash:")
+            store_pages(storage)
+    assert "hunter" not in caplog.text
+
+
+@contextmanager
+def use_release_0_6(tree):
+    """Make SGLang load the adapter of release 0.6, from `tree`."""
+    current = [name for name in sys.modules if name.startswith("pinfold.engines.")]
+    with (
+        patch.dict(sys.modules),
+        patch.dict(vars(pinfold.engines), __path__=[]),
+    ):
+        for name in current:
+            del sys.modules[name]
+        use_adapters_of(tree, None)
+        with (
+            patch("pinfold.engines.sglang_hooks.follow_weights"),  # its hooks cannot be removed
+            patch("pinfold.engines.sglang_identity._process_start_ns", time.time_ns),
+        ):
+            yield
+        assert sys.modules["pinfold.engines.sglang_identity"].__file__.startswith(tree)
+
+
+def test_only_plain_servers_keep_the_identity_of_release_0_6(start, tmp_path):
+    kept = [
+        ("plain", {}),
+        ("plain", {"resolved": {"quantize_and_serve": True}}),
+        ("plain", {"resolved": {"speculative_algorithm": "NGRAM"}}),
+        ("mla", {"place": {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}}),
+        ("moe", {}),  # SGLang turns TF32 on for it
+        ("quantized", {}),
+    ]
+    cold = [
+        ("recurrent", {}),
+        ("sparse", {}),
+        ("compressed", {}),
+        ("draft", {}),
+        ("context parallel", {}),
+        ("mla", {"place": {"is_mla_model": True, "tp_size": 2, "dcp_size": 2}}),
+    ]
+
+    def read_names():
+        return [start(kind, **change).identity.name for kind, change in kept + cold]
+
+    names = read_names()
+    with use_release_0_6(extract_release(COMMITS["0.6"], tmp_path)):
+        old_names = read_names()
+    assert names[: len(kept)] == old_names[: len(kept)]
+    assert not set(names[len(kept) :]) & set(old_names)
+    assert not any("private" in revision for _, revision in names + old_names)
