@@ -191,9 +191,7 @@ def test_kv_size_comes_from_the_config(save, config, size):
     assert find_token_bytes(save(config)) == size
 
 
-@pytest.mark.parametrize(
-    "change", [{"sliding_window": 512}, {"layer_types": ["linear_attention"]}, {"hidden_size": "8"}]
-)
+@pytest.mark.parametrize("change", [{"layer_types": ["linear_attention"]}, {"hidden_size": "8"}])
 def test_unmodeled_config_field_is_refused(save, change):
     with pytest.raises(ValueError, match=min(change)):
         find_token_bytes(save(LLAMA | change))

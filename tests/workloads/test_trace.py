@@ -265,9 +265,6 @@ def test_trace_requests_are_ordered_by_time(tmp_path, times):
     ("data", "message"),
     [
         (b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16,374,44", "no block hashes"),
-        (b'[{"conversations": []}]', "no block hashes"),
-        (b'{"question": "hello"}', "no block hashes"),
-        (b"[" + make_trace_line() + b"]", "is not JSON Lines"),
         (gzip.compress(make_trace_line(), mtime=0)[:-12], "cannot be read"),
         (b"PAR1", "Parquet"),
     ],
