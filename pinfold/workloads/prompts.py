@@ -4,29 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 from hashlib import blake2b
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from pinfold.workloads.trace_file import NO_PROMPT, BadRecord, TraceError
-from pinfold.workloads.trace_formats import Row
+from pinfold.workloads.chats import Chat, convert_to_chat, detect_chat_api
+from pinfold.workloads.trace_file import BadRecord, Row, TraceError
 
 CHARS_PER_TOKEN: Final = 4.0
 PROMPT_BLOCK_TOKENS: Final = 16
 """Tokens per hash of a prompt, as in vLLM's own cache."""
 
-_TEXT_PARTS: Final = ("text", "input_text", "output_text")
 _MESSAGE_FIELDS: Final = ("name", "tool_calls", "function_call", "reasoning_content", "reasoning")
 """The fields besides role and content that templates render. Others are a log's own metadata."""
-_TEMPLATE_FIELDS: Final[tuple[str, ...]] = (
-    "tools",
-    "documents",
-    "reasoning_effort",
-    "add_generation_prompt",
-    "continue_final_message",
-)
 
 
 class HashedPrompt(NamedTuple):
@@ -66,16 +57,14 @@ class PromptHasher:
 
     def _encode_prompt(self, row: Row) -> str | Sequence[int]:
         """Return the prompt's token IDs, or its text if there is no tokenizer."""
-        prompt = row.get("prompt_token_ids") or row.get("messages", row.get("prompt"))
-        if prompt is None:
-            raise BadRecord(NO_PROMPT)
+        if detect_chat_api(row):
+            return self._tokenize(self._render_chat(convert_to_chat(row)), add_special_tokens=False)
+        prompt = row.get("prompt_token_ids") or row["prompt"]
+        if isinstance(prompt, str):
+            return self._tokenize(prompt, bool(row.get("add_special_tokens", True)))
         if isinstance(prompt, list) and all(type(token) is int for token in prompt):
             return prompt
-        if not isinstance(prompt, str) or "messages" in row:
-            return self._tokenize(self._render_chat(prompt, row), add_special_tokens=False)
-        if row.get("system") or row.get("tools"):
-            return self._encode_prompt(row | {"messages": [{"role": "user", "content": prompt}]})
-        return self._tokenize(prompt, bool(row.get("add_special_tokens", True)))
+        raise BadRecord("prompt must be text or token IDs")
 
     def _tokenize(self, text: str, add_special_tokens: bool) -> str | Sequence[int]:
         if self._tokenizer is None:
@@ -86,35 +75,50 @@ class PromptHasher:
             self._tokenizer.encode(text, add_special_tokens=add_special_tokens, verbose=False)
         )
 
-    def _render_chat(self, messages: Any, row: Row) -> str:
-        if not isinstance(messages, list):
-            raise BadRecord("prompt must be text or token IDs, and messages must be a list")
-        chat = [_normalize_message(each, f"messages[{n}]") for n, each in enumerate(messages)]
-        if row.get("system"):
-            chat.insert(0, {"role": "system", "content": _join_text(row["system"], "system")})
-        options = row.get("chat_template_kwargs", {})
-        if not isinstance(options, dict):
-            raise BadRecord("chat_template_kwargs must be an object")
-        options = {name: row[name] for name in _TEMPLATE_FIELDS if name in row} | options
+    def _render_chat(self, chat: Chat) -> str:
         if self._tokenizer is None:
-            return _render_generic_chat(chat, options)
-        if "chat_template" in options:
+            return _render_generic_chat(chat)
+        if "chat_template" in chat.options:
             raise BadRecord("the field chat_template_kwargs.chat_template is not supported")
-        if not self._tokenizer.chat_template:
+        template = self._tokenizer.chat_template
+        if not template:
             raise BadRecord("messages need a chat template, and the tokenizer has none")
-        options.setdefault("add_generation_prompt", not options.get("continue_final_message"))
+        messages = chat.messages
+        if "developer" not in str(template) and any(m["role"] == "developer" for m in messages):
+            messages = _merge_system_messages(messages)
         try:
-            return str(self._tokenizer.apply_chat_template(chat, tokenize=False, **options))
+            return self._apply_template(messages, chat.options)
+        except BadRecord:  # some templates accept a system message only at the start
+            return self._apply_template(_merge_system_messages(messages), chat.options)
+
+    def _apply_template(self, messages: list[Row], options: Row) -> str:
+        options = {"add_generation_prompt": not options.get("continue_final_message")} | options
+        # Templates know a reply's reasoning under either name.
+        messages = [
+            {"reasoning_content": each["reasoning"]} | each if each.get("reasoning") else each
+            for each in messages
+        ]
+        tokenizer: Any = self._tokenizer
+        try:
+            return str(tokenizer.apply_chat_template(messages, tokenize=False, **options))
         except Exception as error:  # noqa: BLE001 - its message may quote the prompt
             raise BadRecord(
                 f"the chat template rejects messages ({type(error).__name__})"
             ) from None
 
 
-def _render_generic_chat(chat: list[Row], options: Row) -> str:
+def _merge_system_messages(messages: list[Row]) -> list[Row]:
+    """Move all system and developer messages into one at the start, as vLLM does."""
+    roles = ("system", "developer")
+    texts = [message["content"] for message in messages if message["role"] in roles]
+    others = [message for message in messages if message["role"] not in roles]
+    return [{"role": "system", "content": "\n\n".join(texts)}, *others] if texts else others
+
+
+def _render_generic_chat(chat: Chat) -> str:
     """Lay out a chat as most templates do: the tools, and then the messages in order."""
-    parts = [_format_fields(options)]
-    for message in chat:
+    parts = [_format_fields(chat.options)]
+    for message in chat.messages:
         rest = {name: value for name, value in message.items() if name in _MESSAGE_FIELDS}
         parts.append(f"<{message['role']}>\n{message['content']}{_format_fields(rest)}\n")
     return "".join(parts)
@@ -123,32 +127,6 @@ def _render_generic_chat(chat: list[Row], options: Row) -> str:
 def _format_fields(fields: Row) -> str:
     given = {name: value for name, value in fields.items() if value not in (None, [])}
     return json.dumps(given, ensure_ascii=False, sort_keys=True) if given else ""
-
-
-def _normalize_message(message: Any, name: str) -> Row:
-    if not isinstance(message, dict) or not isinstance(message.get("role"), str):
-        raise BadRecord(f"{name} must be an object with a role")
-    if message.get("images") or message.get("audio"):
-        raise BadRecord(f"{name} has images or audio, but only text can be counted")
-    # The API has a call's arguments as a JSON string, and chat templates expect an object.
-    with suppress(KeyError, TypeError, ValueError):
-        for call in message["tool_calls"]:
-            call["function"]["arguments"] = json.loads(call["function"]["arguments"])
-    return message | {"content": _join_text(message.get("content") or "", f"{name}.content")}
-
-
-def _join_text(content: Any, name: str) -> str:
-    if isinstance(content, str):
-        return content
-    if not isinstance(content, list) or not all(isinstance(part, dict) for part in content):
-        raise BadRecord(f"{name} must be text or a list of parts")
-    for part in content:
-        if part.get("type") not in _TEXT_PARTS or not isinstance(part.get("text"), str):
-            raise BadRecord(
-                f"{name} has a part of type {part.get('type')!r:.24} without text: only text can "
-                "be counted, so log block hashes"
-            )
-    return "\n".join(part["text"] for part in content)
 
 
 def _load_tokenizer(name: str) -> Any:

@@ -3,27 +3,35 @@
     {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
 
 `trace_formats` converts other records to such rows, and `prompts` hashes text. A hash may cover
-only its block, or all earlier blocks too. The reader streams, and stops at the first invalid line
-with an error that names it.
+only its block, or all earlier blocks too. The reader streams. It stops at the first invalid line
+with an error that names it, or skips and counts such lines.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from attrs import define, evolve
 
 from pinfold.workloads.prompts import PROMPT_BLOCK_TOKENS, PromptHasher, hash_to_id
 from pinfold.workloads.trace_file import LINE_BYTES_MAX as LINE_BYTES_MAX
-from pinfold.workloads.trace_file import BadRecord, Progress, decode_record, read_lines
+from pinfold.workloads.trace_file import (
+    BadRecord,
+    Progress,
+    Row,
+    UnreadableLine,
+    decode_record,
+    read_lines,
+)
 from pinfold.workloads.trace_file import TraceError as TraceError
-from pinfold.workloads.trace_formats import Row, list_rows
+from pinfold.workloads.trace_formats import convert_record, find_session_id
+from pinfold.workloads.trace_summary import TraceSummary
 
 BLOCK_TOKENS: Final = 512
 """Prompt tokens per hash ID. The last block of a prompt may have fewer."""
@@ -97,25 +105,26 @@ def read_trace(
     block_tokens: int = 0,
     hasher: PromptHasher | None = None,
     progress: Progress | None = None,
+    *,
+    skip_unreadable: bool = False,
+    summary: TraceSummary | None = None,
 ) -> Iterator[TraceRequest]:
     """Yield the first `requests` requests (None: all) in file order.
 
     Hash IDs are chained, so equal IDs mean equal prefixes. A `block_tokens` of 0 infers the block
-    size. Raises `TraceError` if the file is unreadable or empty, or a line is invalid.
+    size. `summary` receives what was found. Raises `TraceError` if the file is unreadable or has no
+    requests, and without `skip_unreadable` if a line is invalid.
     """
     file = str(path)
-    parser = _Parser(file, hasher or PromptHasher(), block_tokens)
+    summary = summary or TraceSummary()
+    parser = _Parser(file, hasher or PromptHasher(), block_tokens, summary, skip_unreadable)
     with closing(read_lines(file, progress)) as lines:
         parsed = islice(parser.parse_lines(lines), requests)
         sample = list(islice(parsed, SAMPLE_REQUESTS))
-        if not sample and requests != 0:
-            raise TraceError(
-                file, 0, "is empty, or has no requests; a trace has one JSON object per line"
-            )
-        size = parser.block_tokens or _infer_block_tokens(file, sample)
+        size = parser.block_tokens or _infer_block_tokens(sample, parser.check_skippable)
         parser.block_tokens = size
         parents: dict[int, int] = {}
-        for number, request in chain(sample, parsed):
+        for number, request, trace_format, session_field in chain(sample, parsed):
             tokens = request.input_length
             blocks = len(request.hash_ids)
             if size and tokens and abs(tokens - blocks * size) >= size:
@@ -123,10 +132,14 @@ def read_trace(
                     f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
                     f"hash_ids has {blocks}"
                 )
-                raise TraceError(file, number, problem)
+                parser.reject_line(number, problem)
+                continue
+            summary.add_request(trace_format, session_field)
             yield evolve(
                 request, hash_ids=_make_ids_unique_per_prefix(request, parents), block_tokens=size
             )
+    if not summary.formats and requests != 0:
+        raise parser.explain_empty_trace()
 
 
 def sort_by_timestamp(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
@@ -152,31 +165,33 @@ def sort_by_timestamp(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
     return sorted(timed, key=lambda request: request.timestamp_ms)
 
 
-def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -> int:
+def _infer_block_tokens(sample: Sequence[_Parsed], on_misfit: Callable[[int, str], None]) -> int:
     """Return the block size that fits every request's hash count, or 0 if it is ambiguous."""
     low, high = 1, INT_MAX
-    sized = [
-        (number, request.input_length, len(request.hash_ids))
-        for number, request in sample
-        if request.input_length
-    ]
-    for number, tokens, blocks in sized:  # a partial last block may or may not have a hash
-        low = max(low, tokens // (blocks + 1) + 1)
-        high = min(high, (tokens - 1) // (blocks - 1)) if blocks > 1 else high
-        if low > high:
+    sized = []
+    for parsed in sample:
+        tokens = parsed.request.input_length
+        blocks = len(parsed.request.hash_ids)
+        if not tokens:
+            continue
+        # A partial last block may or may not have a hash.
+        new_low = max(low, tokens // (blocks + 1) + 1)
+        new_high = min(high, (tokens - 1) // (blocks - 1)) if blocks > 1 else high
+        if new_low > new_high:
             problem = (
                 f"input_length {tokens} with {blocks} hash_ids fits no block size that also fits "
                 "the lines above"
             )
-            raise TraceError(file, number, problem)
+            on_misfit(parsed.line, problem)
+        else:
+            low, high = new_low, new_high
+            sized.append((tokens, blocks))
     if low == high:
         return low
     powers = [1 << shift for shift in range(63) if low <= 1 << shift <= high]
     if len(powers) > 1:
         powers = [
-            size
-            for size in powers
-            if all(-(-tokens // size) == blocks for _, tokens, blocks in sized)
+            size for size in powers if all(-(-tokens // size) == blocks for tokens, blocks in sized)
         ]
     if sized and BLOCK_TOKENS in powers:
         return BLOCK_TOKENS
@@ -203,29 +218,81 @@ def _make_ids_unique_per_prefix(request: TraceRequest, parents: dict[int, int]) 
 
 def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
     """Parse the first request on line `number` of `file`. Raises `TraceError`."""
-    for _, request in _Parser(file, PromptHasher(), 0).parse_lines([(number, line)]):
-        return request
+    for parsed in _Parser(file, PromptHasher(), 0, TraceSummary()).parse_lines([(number, line)]):
+        return parsed.request
     raise TraceError(file, number, "not a request")
+
+
+class _Parsed(NamedTuple):
+    line: int
+    request: TraceRequest
+    trace_format: str
+    session_field: str
 
 
 class _Parser:
     """Parses one file. `block_tokens` is 0 until an option or a line gives the block size."""
 
-    def __init__(self, file: str, hasher: PromptHasher, block_tokens: int) -> None:
+    def __init__(
+        self,
+        file: str,
+        hasher: PromptHasher,
+        block_tokens: int,
+        summary: TraceSummary,
+        skips_unreadable: bool = False,
+    ) -> None:
         self._file = file
         self._hasher = hasher
         self.block_tokens = block_tokens
+        self._summary = summary
+        self._skips_unreadable = skips_unreadable
         self._first_chats: dict[str, str] = {}
+        self._first_problem = ""
 
-    def parse_lines(self, lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, TraceRequest]]:
-        for number, line in lines:
+    def parse_lines(self, lines: Iterable[tuple[int, bytes]]) -> Iterator[_Parsed]:
+        for position, (number, line) in enumerate(lines, 1):
+            block_tokens = self.block_tokens
             try:
-                for row in list_rows(decode_record(line), number):
-                    yield number, self._parse_row(row)
-            except BadRecord as error:
-                raise TraceError(self._file, number, str(error)) from None
+                yield from self._parse_line(number, line, position)
+            except (BadRecord, RecursionError) as error:
+                self.block_tokens = block_tokens  # a skipped line must not decide it
+                is_deep = isinstance(error, RecursionError)
+                self.reject_line(number, "nested too deeply" if is_deep else str(error))
 
-    def _parse_row(self, row: Row) -> TraceRequest:
+    def check_skippable(self, number: int, problem: str) -> None:
+        if not self._skips_unreadable:
+            raise UnreadableLine(self._file, number, problem) from None
+
+    def reject_line(self, number: int, problem: str) -> None:
+        self.check_skippable(number, problem)
+        self._summary.add_unreadable_line(number)
+        if number == self._summary.first_unreadable_line:
+            self._first_problem = problem
+
+    def explain_empty_trace(self) -> TraceError:
+        if number := self._summary.first_unreadable_line:
+            return TraceError(self._file, number, f"{self._first_problem}; no line has a request")
+        problem = "is empty, or has no requests; a trace has one JSON object per line"
+        if self._summary.ignored_rows:
+            problem = "has no requests: none of its rows is a successful call that generates text"
+        return TraceError(self._file, 0, problem)
+
+    def _parse_line(self, number: int, line: bytes, position: int) -> list[_Parsed]:
+        record = convert_record(decode_record(line), position)
+        parsed = []
+        for row in record.rows:
+            field, session = self._find_session(row)
+            parsed.append(
+                _Parsed(number, self._parse_row(row, session), record.trace_format, field)
+            )
+        if not parsed:
+            self._summary.ignored_rows += 1
+        elif record.stated_tokens and self.block_tokens:
+            sized = [evolve(each.request, block_tokens=self.block_tokens) for each in parsed]
+            self._summary.compare_tokens(record.stated_tokens, sum(each.tokens for each in sized))
+        return parsed
+
+    def _parse_row(self, row: Row, session: int | None) -> TraceRequest:
         stated = _parse_length(row, "block_size")
         self.block_tokens = self.block_tokens or stated
         if stated not in (0, self.block_tokens):
@@ -239,7 +306,6 @@ class _Parser:
         else:
             self.block_tokens = self.block_tokens or PROMPT_BLOCK_TOKENS
             tokens, hash_ids = self._hasher.hash_prompt(row, self.block_tokens)
-        session = self._find_session(row)
         if "delay" in row and session is None:
             raise BadRecord("delay counts from a session's previous turn, so it needs session_id")
         scope: Row = {name: row[name] for name in _NAMESPACE_FIELDS if name in row}
@@ -255,16 +321,18 @@ class _Parser:
             namespace=hash_to_id(scope) if scope else -1,
         )
 
-    def _find_session(self, row: Row) -> int | None:
-        if "session_id" in row:
-            return hash_to_id(str(row["session_id"]))
-        if "chat_id" not in row:
-            return None
+    def _find_session(self, row: Row) -> tuple[str, int | None]:
+        """Return the field that identifies the row's session, and a hash of the identifier."""
+        field, name = find_session_id(row)
+        if field:
+            return field, hash_to_id(name)
+        if not str(row.get("chat_id", "")).strip():
+            return "", None
         # Qwen's traces give each turn its own ID, and link it to the previous turn.
         chat = str(row["chat_id"])
         first = self._first_chats.get(str(row.get("parent_chat_id")), chat)
         self._first_chats[chat] = first
-        return hash_to_id(first)
+        return "chat_id", hash_to_id(first)
 
 
 def _parse_hash_ids(ids: Any) -> tuple[int, ...]:

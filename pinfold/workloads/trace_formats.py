@@ -2,24 +2,55 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from pinfold.workloads.trace_file import BadRecord
+from pinfold.workloads.chats import detect_chat_api
+from pinfold.workloads.gateways import find_stated_tokens, is_model_call, unwrap_request
+from pinfold.workloads.trace_file import ONLY_LENGTHS, WORD, BadRecord
+from pinfold.workloads.trace_file import Row as Row
 
-Row = dict[str, Any]
+HASHES: Final = "block hashes"
+SHAREGPT: Final = "ShareGPT conversations"
+TURNS_MAX: Final = 4_096
+"""The most messages in a conversation, whose requests together grow with the square of that."""
 
 _ALIASES: Final = {
-    "timestamp": ("created_time", "timestamp_ms", "created_at", "created", "time", "ts"),
+    "timestamp": (
+        "startTime",
+        "start_time",
+        "request_created_at",
+        "created_time",
+        "timestamp_ms",
+        "created_at",
+        "created",
+        "time",
+        "ts",
+    ),
     "delay": ("delay_ms",),
     "input_length": ("input_tokens",),
     "output_length": ("output_tokens",),
-    "session_id": ("conversation_id", "prompt_cache_key", "user"),
     "prompt": ("prompt_token_ids", "input_ids", "input", "text_input", "text"),
     "system": ("instructions", "system_prompt"),
     "tools": ("functions",),
 }
-_ENVELOPES: Final = ("request", "body", "payload", "extra_body")
-"""The fields in which logs and batch files nest a request's fields, outermost first."""
+_POSITION: Final = "position in the file"
+"""Identifies the session of a record that holds a whole conversation."""
+_SESSION_FIELDS: Final = (
+    _POSITION,
+    "session_id",
+    "sessionId",
+    "conversation_id",
+    "prompt_cache_key",
+    "user",
+    "metadata.user_id",
+)
+_CONVERSATION_FIELDS: Final = ("conversations", "conversation", "turns")
+_SPEAKERS: Final = {
+    "human": "user",
+    "observation": "tool",
+    **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "model", "function_call"), "assistant"),
+}
+"""The roles of ShareGPT's speakers."""
 
 _ORDER_FIELDS: Final = dict.fromkeys(
     ("wait_for", "dependencies", "tool_wait_ms", "not_before_ms"),
@@ -32,6 +63,7 @@ _PROMPT_FIELDS: Final = {
         (
             "previous_response_id",
             "conversation",
+            "conversations",
             "history",
             "chat_history",
             "truncate_prompt_tokens",
@@ -50,33 +82,71 @@ _PROMPT_FIELDS: Final = {
             "audio_data",
             "video_data",
         ),
-        "only text can be counted, so log block hashes",
+        "only text can be counted",
     ),
 }
 """Likewise for a request's prompt. Block hashes already include their effect."""
 
 
-def list_rows(record: Row, line: int) -> list[Row]:
-    """Return one row for each request in a record. Raises `BadRecord`."""
+class Requests(NamedTuple):
+    """The requests in one record. It has no rows if it is not a model call."""
+
+    trace_format: str
+    rows: list[Row]
+    stated_tokens: int = 0
+    """The prompt tokens that the record states for all rows together, or 0."""
+
+
+def convert_record(record: Row, position: int) -> Requests:
+    """Convert the record at this position in the file. Raises `BadRecord`."""
     event = record["event"] if isinstance(record.get("event"), dict) else record
     if str(event.get("schema")).startswith("dynamo.") or _is_dynamo_payload(event):
-        rows = _convert_dynamo_event(event)
-    elif isinstance(record.get("requests"), list):
-        rows = _convert_session(record, line)
-    else:
-        rows = [record]
-    return [each for row in rows for each in _split_batch(_normalize_row(row))]
+        return _convert_parts("Dynamo recording", _convert_dynamo_event(event), position)
+    if isinstance(record.get("requests"), list):
+        return _convert_parts("kv-cache-tester", _convert_session(record, position), position)
+    return _convert_request(record, position)
 
 
-def _normalize_row(row: Row) -> Row:
-    for name in _ENVELOPES:
-        if isinstance(row.get(name), dict):
-            row = row | row[name]
-    row = {name: value for name, value in row.items() if value is not None}
-    unsupported = _ORDER_FIELDS if "hash_ids" in row else _ORDER_FIELDS | _PROMPT_FIELDS
-    for name, remedy in unsupported.items():
-        if row.get(name):
-            raise BadRecord(f"the field {name} is not supported: {remedy}")
+def _convert_parts(trace_format: str, parts: list[Row], position: int) -> Requests:
+    rows = [row for part in parts for row in _convert_request(part, position).rows]
+    return Requests(trace_format, rows)
+
+
+def _convert_request(record: Row, position: int) -> Requests:
+    row = unwrap_request(record)
+    stated_tokens = find_stated_tokens(row)
+    row = _add_aliases(row)
+    if "hash_ids" in row:
+        _check_fields(row, _ORDER_FIELDS)
+        # With input_length, the stated number is the count.
+        return Requests(HASHES, [row], 0 if row.get("input_length") else stated_tokens)
+    has_prompt = "messages" in row or "prompt" in row
+    if not is_model_call(row, has_prompt=has_prompt):
+        return Requests("", [])
+    if not has_prompt:
+        for name in _CONVERSATION_FIELDS:
+            if isinstance(row.get(name), list):
+                return Requests(SHAREGPT, _split_conversation(row, name, position))
+        raise BadRecord(_explain_missing_prompt(record))
+    _check_fields(row, _ORDER_FIELDS | _PROMPT_FIELDS)
+    rows = _split_batch(row)
+    has_token_ids = isinstance(rows[0].get("prompt"), list) or "prompt_token_ids" in row
+    trace_format = detect_chat_api(rows[0]) or ("token IDs" if has_token_ids else "prompt text")
+    return Requests(trace_format, rows, stated_tokens)
+
+
+def find_session_id(row: Row) -> tuple[str, str]:
+    """Return the first field that has an identifier, and its value. Both are "" without one."""
+    for field in _SESSION_FIELDS:
+        value: Any = row
+        for name in field.split("."):
+            value = value.get(name) if isinstance(value, dict) else None
+        if value not in (None, [], {}) and str(value).strip():
+            return field, str(value)
+    return "", ""
+
+
+def _add_aliases(row: Row) -> Row:
     for name, aliases in _ALIASES.items():
         for alias in aliases:
             if alias in row:
@@ -84,10 +154,54 @@ def _normalize_row(row: Row) -> Row:
     return row
 
 
+def _check_fields(row: Row, unsupported: dict[str, str]) -> None:
+    for name, remedy in unsupported.items():
+        if row.get(name):
+            raise BadRecord(f"the field {name} is not supported: {remedy}")
+
+
+def _explain_missing_prompt(record: Row) -> str:
+    if not _has_text(record):
+        return ONLY_LENGTHS
+    return "unknown format: put the prompt in the field messages, input, prompt or conversations"
+
+
+def _has_text(value: Any) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_has_text, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str) and bool(WORD.search(value))
+
+
+def _split_conversation(row: Row, field: str, position: int) -> list[Row]:
+    """Return the request that led to each reply, and one for each unanswered user turn."""
+    turns = row.pop(field)
+    _check_fields(row, _ORDER_FIELDS | _PROMPT_FIELDS)
+    if len(turns) > TURNS_MAX:
+        raise BadRecord(f"{field} has {len(turns)} turns, but the limit is {TURNS_MAX}")
+    messages = [_convert_turn(turn, f"{field}[{number}]") for number, turn in enumerate(turns)]
+    roles = [message["role"] for message in messages] + ["assistant"]
+    ends = [
+        end
+        for end in range(1, len(roles))
+        if roles[end - 1] == "user" or (roles[end - 1] == "tool" and roles[end] == "assistant")
+    ]
+    return [row | {"messages": messages[:end], _POSITION: position} for end in ends]
+
+
+def _convert_turn(turn: Any, name: str) -> Row:
+    if isinstance(turn, str):  # MT-Bench has only the questions
+        return {"role": "user", "content": turn}
+    speaker = turn.get("from", turn.get("role")) if isinstance(turn, dict) else None
+    if not isinstance(speaker, str):
+        raise BadRecord(f"{name} must be an object with the fields from and value")
+    content = turn.get("value", turn.get("content", turn.get("text")))
+    return {**turn, "role": _SPEAKERS.get(speaker.lower(), speaker.lower()), "content": content}
+
+
 def _split_batch(row: Row) -> list[Row]:
     """Split a completion request that has several prompts."""
     prompts = row.get("prompt")
-    if "hash_ids" in row or not prompts or not isinstance(prompts, list):
+    if not prompts or not isinstance(prompts, list):
         return [row]
     if all(isinstance(prompt, str | list) for prompt in prompts):
         return [row | {"prompt": prompt} for prompt in prompts]
@@ -121,7 +235,7 @@ def _convert_dynamo_event(event: Row) -> list[Row]:
     return [request | row]
 
 
-def _convert_session(session: Row, line: int) -> list[Row]:
+def _convert_session(session: Row, position: int) -> list[Row]:
     """Convert a session of kv-cache-tester, which lists its requests."""
     rows = []
     for request in session["requests"]:
@@ -129,7 +243,7 @@ def _convert_session(session: Row, line: int) -> list[Row]:
             raise BadRecord("requests must be a flat list of objects: a subagent is not supported")
         row = {
             "timestamp": request.get("t"),
-            "session_id": line,
+            _POSITION: position,
             "input_length": request.get("in"),
             "output_length": request.get("out"),
             "block_size": session.get("block_size"),

@@ -21,6 +21,7 @@ from pinfold.workloads.trace import (
     parse_request,
     read_trace,
 )
+from pinfold.workloads.trace_summary import TraceSummary
 from tests.support.open_files import list_open_files
 from tests.support.trace_files import format_trace_line, write_trace
 
@@ -216,6 +217,29 @@ def test_compression_and_encoding_do_not_change_a_trace(tmp_path, save):
     assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 2
 
 
+@pytest.mark.parametrize("indent", [None, 2])
+def test_json_array_is_read_in_pieces(tmp_path, monkeypatch, indent):
+    monkeypatch.setattr(trace_file, "_READ_CHARS", 7)
+    records = [GOOD | {"note": "], {\n" * n} for n in range(20)]
+    path = write_lines(tmp_path, json.dumps(records, indent=indent).encode())
+    assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 20
+    text = json.dumps([*records, {"bad": 1}], indent=indent)
+    with pytest.raises(TraceError) as caught:
+        list(read_trace(write_lines(tmp_path, text.encode())))
+    assert caught.value.line == text[: text.rindex("{")].count("\n") + 1
+
+
+@pytest.mark.parametrize("case", [*BAD, "too long"])
+def test_unreadable_line_is_skipped_and_counted(tmp_path, monkeypatch, case):
+    monkeypatch.setattr(trace_file, "LINE_BYTES_MAX", 300_000)
+    bad = BAD[case][0] if case in BAD else make_trace_line().ljust(400_000) + make_trace_line()
+    path = write_lines(tmp_path, make_trace_line(), bad, make_trace_line(), bad)
+    summary = TraceSummary()
+    found = list(read_trace(path, skip_unreadable=True, summary=summary))
+    assert found == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 2
+    assert (summary.unreadable_lines, summary.first_unreadable_line) == (2, 2)
+
+
 @pytest.mark.parametrize("size", [1, 16, 48, 256, 512])
 @pytest.mark.parametrize("partial_has_hash", [True, False])
 def test_trace_block_size_is_inferred(tmp_path, size, partial_has_hash):
@@ -265,6 +289,11 @@ def test_trace_requests_are_ordered_by_time(tmp_path, times):
     ("data", "message"),
     [
         (b"TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16,374,44", "no block hashes"),
+        (b'[{"ContextTokens": 374}]', "no block hashes"),
+        (b'{"question": "hello"}', "unknown format: put the prompt in"),
+        (b'{"spans": [{"attributes": {"chat": "hello"}}]}', "unknown format: put the prompt in"),
+        (b"id,question\n1,hello", "is not JSON Lines"),
+        (b"[" + make_trace_line() + b",\n" + make_trace_line()[:-5], ":2: the array's element"),
         (gzip.compress(make_trace_line(), mtime=0)[:-12], "cannot be read"),
         (b"PAR1", "Parquet"),
     ],
