@@ -20,6 +20,7 @@ from pinfold.cli.workloads import RUN_OPTION, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.workloads.engine_caches import PREFIX, ROUTINGS, STICKY, Engines
 from pinfold.workloads.plan import CapacityPlan, ChunkedTrace, make_capacity_plan
+from pinfold.workloads.sessions import Sessions, find_sessions
 
 
 @click.command("plan")
@@ -30,7 +31,7 @@ from pinfold.workloads.plan import CapacityPlan, ChunkedTrace, make_capacity_pla
 @click.option(
     "--routing",
     type=click.Choice(ROUTINGS),
-    help="How requests reach the engines. By default sticky, or prefix without session IDs.",
+    help="How requests reach the engines. By default sticky, or prefix without sessions.",
 )
 @click.option(
     "--capacity",
@@ -69,34 +70,34 @@ def run_plan_command(
 ) -> None:
     """Estimate the prefill that pinfold would save.
 
-    TRACE is a JSON Lines file of block hashes (Mooncake, Qwen or Dynamo), prompts or OpenAI chat
-    requests. No cluster is needed.
+    TRACE is a JSON Lines file of requests (Chat Completions, Messages or Responses), prompts,
+    ShareGPT conversations or block hashes (Mooncake, Qwen or Dynamo). No cluster is needed.
     """
     check_report_folder(report)
     if (engines is None) != (engine_cache is None) or (routing and not engines):
         raise click.UsageError("to model the engines, pass both --engines and --engine-cache")
     chunked = TraceOptions.take_from(values).load_trace(trace, requests)
     check_chunks(trace, chunked, capacity)
+    sessions = find_sessions(chunked.requests, chunked.summary.session_fields, engines or 1)
     fleet = None
     if engines and engine_cache is not None:
-        fleet = Engines(engines, engine_cache, _choose_routing(routing, chunked))
+        fleet = Engines(engines, engine_cache, _choose_routing(routing, chunked, sessions))
     policies = policy or (ADAPTIVE, "lru", "lfu")
     with show_progress("Simulating") as progress:
-        result = make_capacity_plan(chunked, policies, capacity, run, fleet, progress)
+        result = make_capacity_plan(chunked, sessions, policies, capacity, run, fleet, progress)
     cli.print_result(asdict(result), lambda: _format_plan(result))
     if report is not None:
         report.write_text(result.to_html(), encoding="utf-8")
         click.echo(f"report: {report}", err=True)
 
 
-def _choose_routing(routing: str | None, trace: ChunkedTrace) -> str:
-    has_sessions = any(request.session is not None for request in trace.requests)
-    if routing == STICKY and not has_sessions:
+def _choose_routing(routing: str | None, trace: ChunkedTrace, sessions: Sessions) -> str:
+    if routing == STICKY and not trace.summary.session_fields:
         raise click.BadParameter(
             f"sticky needs the field session_id, which the trace lacks: use {PREFIX}",
             param_hint="--routing",
         )
-    return routing or (STICKY if has_sessions else PREFIX)
+    return routing or (STICKY if sessions.found else PREFIX)
 
 
 def _format_plan(plan: CapacityPlan) -> list[str]:

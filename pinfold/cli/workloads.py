@@ -13,7 +13,13 @@ import click
 from attrs import evolve
 
 from pinfold.cli.common import CliContext, F, pass_cli
-from pinfold.cli.trace_options import MODEL_OPTION, TraceOptions, add_trace_options, check_chunks
+from pinfold.cli.trace_options import (
+    MODEL_OPTION,
+    TraceOptions,
+    add_trace_options,
+    check_chunks,
+    load_model,
+)
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.runs import RECOMMENDED_RUN
@@ -83,9 +89,9 @@ def _is_given(option: str) -> bool:
     return source is not click.core.ParameterSource.DEFAULT
 
 
-def _size_blocks_for_model(values: dict[str, Any], token_bytes: int | None) -> None:
+def _size_blocks_for_model(values: dict[str, Any], token_bytes: int) -> None:
     """Give a block the payload of 16 tokens. An explicit --block-bytes takes precedence."""
-    if token_bytes and not _is_given("block_bytes"):
+    if not _is_given("block_bytes"):
         values["block_bytes"] = 16 * token_bytes
 
 
@@ -209,7 +215,8 @@ def run_demo_command(cli: CliContext, /, report: Path | None, **values: Any) -> 
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
     check_report_folder(report)
-    _size_blocks_for_model(values, values.pop("model_token_bytes"))
+    if model := values.pop("model"):
+        _size_blocks_for_model(values, load_model(model).typical_token_bytes)
     options = WorkloadOptions("demo", **_default_requests(values))
     return _run_workload(
         cli, WorkloadRun(options, _print_stderr), _build_repro_command(options), report
@@ -351,9 +358,11 @@ def _prepare_replay(options: TraceOptions, capacity: str | None, values: dict[st
 
     file = values["trace"]
     if not file:
-        if unused := evolve(options, token_bytes=None).to_arguments():
+        sizeless = evolve(options, model=None, kv_cache_dtype=None, mtp=False, token_bytes=None)
+        if unused := sizeless.to_arguments():
             raise click.UsageError(f"{unused[0]} requires --trace")
-        _size_blocks_for_model(values, options.token_bytes)
+        if options.has_kv_size:
+            _size_blocks_for_model(values, options.load_layout().typical_token_bytes)
         requests = load_requests("", values["seed"], values["requests"])
         return _Replay(requests, count_blocks(values["block_bytes"]))
     keeps_hashes = _is_given("group_blocks") or _is_given("block_bytes")
@@ -362,7 +371,7 @@ def _prepare_replay(options: TraceOptions, capacity: str | None, values: dict[st
     trace = options.load_trace(file, values["requests"])
     for note in trace.notes:
         _print_stderr(note)
-    counts_tokens = options.token_bytes or options.chunk_tokens
+    counts_tokens = options.has_kv_size or options.chunk_tokens
     if not counts_tokens and (keeps_hashes or not trace.block_tokens):
         return _Replay(trace.requests, count_blocks(values["block_bytes"]))
     check_chunks(file, trace, ())

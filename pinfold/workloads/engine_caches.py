@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import cycle
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import frozen
 
@@ -13,7 +13,8 @@ from pinfold.workloads.trace import TraceRequest, split_into_chunks
 
 STICKY: Final = "sticky"
 PREFIX: Final = "prefix"
-ROUTINGS: Final = ("round-robin", STICKY, PREFIX)
+ROUND_ROBIN: Final = "round-robin"
+ROUTINGS: Final = (ROUND_ROBIN, STICKY, PREFIX)
 MATCH_FRACTION_MIN: Final = 0.25
 """Prefix routing ignores a cached prefix that is a smaller part of the prompt."""
 IMBALANCE_RATIO: Final = 1.5
@@ -30,24 +31,32 @@ class Engines:
     routing: str
 
 
+class EngineHit(NamedTuple):
+    """The engine that served a request, and the tokens that it found in its own cache."""
+
+    engine: int
+    tokens: int
+
+
 def simulate_engine_hits(
     requests: Iterable[TraceRequest], engines: Engines, block_bytes: int
-) -> Iterator[int]:
-    """Yield the number of tokens that each request finds in its engine's own cache."""
+) -> Iterator[EngineHit]:
+    """Route each request. Sticky routing sends those without a session by prefix."""
     loads = {IdealLru(engines.cache_bytes // block_bytes): 0 for _ in range(engines.count)}
+    numbers = {cache: number for number, cache in enumerate(loads)}
     turns = cycle(list(loads))
     homes: dict[int, IdealLru] = {}
     for request in requests:
         blocks = split_into_chunks(request, request.block_tokens).hash_ids
-        if engines.routing == PREFIX:
-            cache = _route_by_prefix(blocks, loads)
+        if engines.routing == ROUND_ROBIN:
+            cache = next(turns)
         elif engines.routing == STICKY and request.session is not None:
             if request.session not in homes:
                 homes[request.session] = next(turns)
             cache = homes[request.session]
         else:
-            cache = next(turns)
-        yield cache.count_prefix(blocks) * request.block_tokens
+            cache = _route_by_prefix(blocks, loads)
+        yield EngineHit(numbers[cache], cache.count_prefix(blocks) * request.block_tokens)
         cache.store(blocks)
         loads[cache] += 1
 

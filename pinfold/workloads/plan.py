@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import gc
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import count, product
 from multiprocessing import get_context
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from attrs import frozen
 
@@ -21,13 +22,19 @@ from pinfold.workloads.cache_model import (
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
-from pinfold.workloads.engine_caches import Engines, simulate_engine_hits
+from pinfold.workloads.engine_caches import ROUND_ROBIN, Engines, simulate_engine_hits
+from pinfold.workloads.sessions import Sessions
 from pinfold.workloads.trace import TraceRequest, split_into_chunks
 from pinfold.workloads.trace_file import Progress
+from pinfold.workloads.trace_summary import TraceSummary
 
 DEFAULT_ROWS: Final = 8
 PARALLEL_CHUNKS: Final = 50_000
 """If a trace has at least this many chunks, the capacities are simulated in parallel processes."""
+UNEVEN_LOAD_RATIO: Final = 2
+"""An engine with more than this multiple of the mean load gets a warning."""
+
+T = TypeVar("T")
 
 
 @frozen
@@ -61,7 +68,11 @@ class CapacityPlan:
     engine_hit_tokens: int
     unbounded_saved_tokens: int
     notes: list[str]
-    """The assumptions that were needed to read the trace."""
+    """The assumptions and warnings, as sentences."""
+    trace: TraceSummary
+    sessions: int
+    busiest_engine_share: float | None
+    """Its fraction of the requests, or None without `engines`."""
 
     def format_summary(self) -> list[str]:
         lines = [
@@ -173,6 +184,7 @@ class ChunkedTrace:
     chunk_tokens: int
     token_bytes: int
     notes: list[str]
+    summary: TraceSummary
 
     @property
     def block_tokens(self) -> int:
@@ -214,8 +226,26 @@ def _list_default_capacities(working_set: int, chunk_bytes: int) -> list[int]:
     return [largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes]
 
 
+def _describe_load(engines: Engines, sessions: Sessions, busiest_share: float) -> Iterator[str]:
+    unassigned = sum(request.session is None for request in sessions.requests)
+    if unassigned and engines.routing != ROUND_ROBIN:
+        yield (
+            f"Requests without a session, which are routed by prefix: {unassigned:,}. If your "
+            "router keeps each conversation on one engine, the saving can be too high."
+        )
+    load = f"busiest engine gets {busiest_share:.1%} of the requests"
+    if busiest_share * engines.count <= UNEVEN_LOAD_RATIO:
+        yield f"The {load}."
+    else:
+        yield (
+            f"Warning: the {load}, and an even share is {1 / engines.count:.1%}. The other "
+            "engines' caches are underused, so the saving can be too high."
+        )
+
+
 def make_capacity_plan(
     trace: ChunkedTrace,
+    sessions: Sessions,
     policies: Sequence[str],
     capacities: Sequence[int],
     run: int,
@@ -237,7 +267,7 @@ def make_capacity_plan(
     passes = len(cells) + (2 if engines else 1)
     finished = count(1)
 
-    def collect(hits: Iterable[int]) -> list[int]:
+    def collect(hits: Iterable[T]) -> list[T]:
         collected = []
         for hit in hits:
             collected.append(hit)
@@ -245,9 +275,14 @@ def make_capacity_plan(
         return collected
 
     own_tokens = [0] * len(chains)
+    busiest_share = None
+    notes = trace.notes + sessions.notes
     if engines:
         block_bytes = trace.block_tokens * trace.token_bytes
-        own_tokens = collect(simulate_engine_hits(trace.requests, engines, block_bytes))
+        own_hits = collect(simulate_engine_hits(sessions.requests, engines, block_bytes))
+        own_tokens = [hit.tokens for hit in own_hits]
+        busiest_share = max(Counter(hit.engine for hit in own_hits).values()) / len(chains)
+        notes += _describe_load(engines, sessions, busiest_share)
 
     def count_saved_tokens(hits: list[int]) -> int:
         pairs = zip(hits, own_tokens, strict=True)
@@ -272,5 +307,8 @@ def make_capacity_plan(
         engines=engines,
         engine_hit_tokens=sum(own_tokens),
         unbounded_saved_tokens=count_saved_tokens(unbounded),
-        notes=trace.notes,
+        notes=notes,
+        trace=trace.summary,
+        sessions=sessions.found,
+        busiest_engine_share=busiest_share,
     )

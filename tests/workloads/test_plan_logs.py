@@ -7,38 +7,12 @@ import sys
 import pytest
 
 from pinfold.cli.root import run
-from pinfold.workloads.model_size import find_token_bytes
 from pinfold.workloads.prompts import PromptHasher
 from pinfold.workloads.trace import read_trace, sort_by_timestamp
 
 SECRET = "secret "
 TEXT = SECRET * 300
 CHAT = [{"role": "user", "content": TEXT}]
-LLAMA = {
-    "num_hidden_layers": 32,
-    "num_attention_heads": 32,
-    "num_key_value_heads": 8,
-    "hidden_size": 4096,
-}
-
-
-@pytest.fixture
-def save(tmp_path):
-    def save_records(*records):
-        path = tmp_path / "log.jsonl"
-        path.write_text("".join(json.dumps(record) + "\n" for record in records))
-        return str(path)
-
-    return save_records
-
-
-@pytest.fixture
-def query(capsys):
-    def run_for_json(*arguments):
-        assert run([*map(str, arguments), "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
-
-    return run_for_json
 
 
 def make_dynamo_event(hashes, received=0):
@@ -175,26 +149,6 @@ def test_tokenizer_and_its_chat_template_count_tokens(save, tmp_path):
         300,
         302,
     ]
-
-
-@pytest.mark.parametrize(
-    ("config", "size"),
-    [
-        (LLAMA, 131_072),
-        ({"text_config": LLAMA | {"head_dim": 64}, "dtype": "bfloat16"}, 65_536),
-        (LLAMA | {"sliding_window": 4096, "use_sliding_window": False}, 131_072),
-        ({"num_hidden_layers": 61, "kv_lora_rank": 512, "qk_rope_head_dim": 64}, 70_272),
-        ({"n_layer": 12, "n_head": 12, "n_embd": 768, "torch_dtype": "float32"}, 73_728),
-    ],
-)
-def test_kv_size_comes_from_the_config(save, config, size):
-    assert find_token_bytes(save(config)) == size
-
-
-@pytest.mark.parametrize("change", [{"layer_types": ["linear_attention"]}, {"hidden_size": "8"}])
-def test_unmodeled_config_field_is_refused(save, change):
-    with pytest.raises(ValueError, match=min(change)):
-        find_token_bytes(save(LLAMA | change))
 
 
 @pytest.mark.parametrize("routing", ["sticky", "round-robin"])
