@@ -3,9 +3,9 @@
     python examples/vllm_shared_cache    # on a CPU, with a small model
     python examples/vllm_shared_cache --device cuda --model Qwen/Qwen3-8B -- --kv-cache-dtype fp8
 
-Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts, some of them
-concurrently. The first engine runs without pinfold, the second stores its KV, and the third loads
-it. Prints a report, and exits with 1 if tokens differ or a prompt misses. Needs vLLM and
+Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts, some of
+them concurrently. The first engine runs without pinfold, the second stores its KV, and the third
+loads it. Prints a report, and exits with 1 if tokens differ or a prompt misses. Needs vLLM and
 `pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
 """
 

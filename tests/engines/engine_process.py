@@ -25,6 +25,8 @@ from vllm.model_executor.models import registry
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
 
+from tests.engines.states_on_cpu import UnfusedStateCopies
+
 FORK = multiprocessing.get_context("fork")
 multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
 registry._run_in_subprocess = lambda inspect: inspect()  # and for each new architecture
@@ -110,6 +112,8 @@ class Engine:
             with socket.create_server(("127.0.0.1", 0)) as free:
                 options |= {"master_addr": "127.0.0.1", "master_port": free.getsockname()[1]}
             FORK.Process(target=run_headless_vllm_worker_host, args=(str(model), options)).start()
+        if options.get("speculative_config"):
+            UnfusedStateCopies().install()
         self.llm = LLM(str(model), **options)
         self.core = self.llm.llm_engine.engine_core.engine_core
         if options.get("pipeline_parallel_size", 1) > 1:

@@ -51,9 +51,9 @@ def start_role(role, model, endpoint, **options):
     )
 
 
-def prefill(engine, prompt):
+def prefill(engine, prompt, **limits):
     """The engine keeps the request's blocks until the decode engine has read them."""
-    params = {"do_remote_decode": True, "do_remote_prefill": False}
+    params = {"do_remote_decode": True, "do_remote_prefill": False} | limits
     return engine.ask(prompt, params=params, tokens=1, settle=False)
 
 
@@ -75,14 +75,16 @@ def test_nixl_transfers_without_delay_and_prefill_reuses_the_cache(cluster, tmp_
         start_role("kv_consumer", model, cluster.endpoint, **options) as consumer,
         connect(cluster.endpoint) as cache,
     ):
-        # The producer does not step meanwhile, so the chunks of its hand-off never arrive.
-        first = prefill(producer, PROMPT)
-        assert (first["cached"], list_run_lengths(cache)) == (0, [])
+        # The producer stores nothing, so the chunks of its hand-off never arrive.
+        first = prefill(producer, PROMPT, max_offload_tokens=0)
+        assert "pinfold_handoff" in first["params"]
         assert decode(consumer, PROMPT, first["params"])["tokens"] == expected
         consumer.settle()
-        assert list_run_lengths(cache) == []
         producer.settle()
+        assert list_run_lengths(cache) == []
 
+        assert producer.reset("plain")
+        assert producer.ask(PROMPT)["cached"] == 0
         assert producer.reset("plain")
         second = prefill(producer, PROMPT)
         assert second["cached"] >= 512
