@@ -38,7 +38,6 @@ Errors:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from mmap import mmap
 from typing import Any, Final, Protocol
 
 import attrs
@@ -272,7 +271,7 @@ class Limits:
 LIMITS: Final = Limits()
 
 
-class SharedMappings(dict[str, mmap]):
+class SharedMappings(dict[str, memoryview]):
     """Read-only mappings of the memory that servers on this host share, by server address.
 
     An instance is replaced instead of modified, because other threads read it.

@@ -21,7 +21,6 @@ A server can also share memory, read-only, with processes on its host (`Pipe.sha
 from __future__ import annotations
 
 import fcntl
-import mmap
 import os
 import socket
 import sys
@@ -33,6 +32,7 @@ from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.buffers import BUFFER_POOL
 from pinfold.transport.codec import Block
 from pinfold.transport.envelope import REGIONS_MAX, LocalSocket
+from pinfold.transport.huge_pages import map_huge_pages
 from pinfold.transport.local_sockets import connect_to_owner
 from pinfold.transport.queues import PART_HEADER_BYTES, BorrowedFrame, Outbox, OutgoingFrame
 
@@ -184,7 +184,7 @@ class Pipe:
         The first bytes need a special read, because they may carry the file descriptor of the
         server's shared memory.
         """
-        self.memory: mmap.mmap | None = None
+        self.memory: memoryview | None = None
         self.is_raw = False
         """Whether the next bytes are unframed block data, which must be read with `read_into`."""
         self.descriptors: list[int] = []
@@ -398,7 +398,7 @@ class Pipe:
         self.awaits_first_bytes = False
         for descriptor in descriptors:
             with suppress(OSError, ValueError):
-                self.memory = mmap.mmap(descriptor, 0, mmap.MAP_SHARED, mmap.PROT_READ)
+                self.memory = map_huge_pages(descriptor, os.fstat(descriptor).st_size)
             os.close(descriptor)
         return data
 

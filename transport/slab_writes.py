@@ -16,11 +16,11 @@ from typing import Final
 from pinfold.system.gil import PIECE_BYTES, is_gil_contended
 from pinfold.transport.base import KIB, MIB, BadBytes
 from pinfold.transport.buffers import buffer_address, list_address_ranges
+from pinfold.transport.huge_pages import HUGE_PAGE_BYTES
 
 MAPPED_BYTES_MIN: Final = MIB
 MAPPED_BLOCK_BYTES_MIN: Final = 32 * KIB
 """For smaller copies, and for smaller blocks on average, one system call is cheaper."""
-_HUGE_PAGE_BYTES: Final = 2 * MIB
 _MAP_FIXED: Final = 0x10
 _MADV_POPULATE_READ: Final = 22
 
@@ -51,9 +51,9 @@ def _copy_through_mapping(slab: int, sources: list[range], offset: int) -> int:
     if not 0 <= offset <= os.fstat(slab).st_size - size:
         raise BadBytes("a node has granted a range outside its slab")
     # The kernel maps a huge page only as a whole, and only at an aligned address.
-    lead = offset % _HUGE_PAGE_BYTES
+    lead = offset % HUGE_PAGE_BYTES
     length = _round_up(lead + size)
-    with mmap.mmap(-1, length + _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ) as reserved:
+    with mmap.mmap(-1, length + HUGE_PAGE_BYTES, mmap.MAP_PRIVATE, mmap.PROT_READ) as reserved:
         start = _round_up(buffer_address(reserved))
         access = mmap.PROT_READ | mmap.PROT_WRITE
         flags = mmap.MAP_SHARED | _MAP_FIXED
@@ -70,4 +70,4 @@ def _copy_through_mapping(slab: int, sources: list[range], offset: int) -> int:
 
 
 def _round_up(size: int) -> int:
-    return size + -size % _HUGE_PAGE_BYTES
+    return size + -size % HUGE_PAGE_BYTES

@@ -29,7 +29,7 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, cast
 
 from attrs import define
 
@@ -103,16 +103,17 @@ class SlabEntry:
 class Slab:
     """The node's or a reader's mapping of a slab. `data` holds the bytes of all slots."""
 
-    def __init__(self, memory: mmap.mmap) -> None:
-        """Parse the header. Raises ValueError unless `memory` is a slab of this version."""
-        self.memory = memory  # keeps the mapping alive
+    def __init__(self, memory: mmap.mmap | memoryview) -> None:
+        """Parse the header. Raises ValueError unless `memory` maps a slab of this version."""
         view = memoryview(memory)
+        self.memory = cast(mmap.mmap, view.obj)
+        """The whole mapping. A reader's also has the padding that aligns the slab."""
         magic, self.slots, size, name = _HEADER.unpack_from(view)
         if magic != _MAGIC:
             raise ValueError(
                 "the shared memory layout is incompatible with this version of pinfold"
             )
-        memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
+        self.memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
         self.node = NodeName(name.decode())
         rows, index, data_offset = _compute_section_offsets(self.slots, size)
         self._rows = view[rows:index]

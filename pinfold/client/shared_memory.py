@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from mmap import mmap
 from typing import Any, Protocol, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
@@ -183,7 +182,7 @@ class LocalReader:
         )
 
 
-def _open_shared_memory_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
+def _open_shared_memory_slabs(shared: Mapping[str, memoryview]) -> tuple[tuple[Peer, Slab], ...]:
     slabs = []
     for address, memory in shared.items():
         try:

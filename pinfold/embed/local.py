@@ -15,7 +15,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Unpack
@@ -53,6 +52,7 @@ from pinfold.settings.sources import load
 from pinfold.system.clock import monotonic, monotonic_us, wall_time_ns
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
+from pinfold.transport.huge_pages import map_huge_pages
 from pinfold.transport.interface import Transport
 
 if TYPE_CHECKING:
@@ -344,7 +344,8 @@ class _LocalWire(_InMemoryTransport):
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
         tier = DramTier(slots, NODE.rpartition("/")[2])
-        self.shared = SharedMappings({NODE: mmap(tier.shared_fd, 0, access=ACCESS_READ)})
+        memory = map_huge_pages(tier.shared_fd, os.fstat(tier.shared_fd).st_size)
+        self.shared = SharedMappings({NODE: memory})
         return tier
 
     def _wait_for_node_ready(self) -> None:

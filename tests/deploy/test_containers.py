@@ -19,7 +19,7 @@ from tests.support.kube import needs_programs
 from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.processes
-FULL_ACCESS = ["mapped", "readable", "writable"]
+FULL_ACCESS = ["mapped", "writable"]
 
 
 @pytest.fixture

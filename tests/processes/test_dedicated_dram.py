@@ -82,7 +82,8 @@ def test_mapped_memory_never_holds_another_tenants_bytes(tmp_path, cli):
         admin = site.connect()
         chat.put_cache(make_key("chat", "own"), [own * 128])
         assert describe_data_path(chat)[1].endswith("use shared memory")
-        (mapping,) = chat._loop.shared_memory.values()
+        (slab,) = chat._loop.shared_memory.values()
+        mapping = slab.obj
         assert mapping.find(own, 0) >= 0
 
         warning = cli("site", str(tmp_path), "--tenants", "search").err

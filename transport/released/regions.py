@@ -11,11 +11,14 @@ import fcntl
 import mmap
 import os
 
-from pinfold.transport.base import BadBytes
+from pinfold.transport.base import MIB, BadBytes
+from pinfold.transport.huge_pages import map_huge_pages
 
 # Defined here because Python builds for an old libc, such as conda-forge's, lack these constants.
 _GET_SEALS = 1034
 _SEAL_SHRINK = 2
+_ALLOCATED_BYTES_MAX = 1_024 * MIB
+"""A larger buffer gets its pages at their first use, because a program may use only a few."""
 
 
 def shared_buffer(size_bytes: int) -> memoryview:
@@ -28,7 +31,8 @@ def shared_buffer(size_bytes: int) -> memoryview:
     """
     if size_bytes < 1:
         raise ValueError(f"size_bytes must be positive, got {size_bytes}")
-    return memoryview(mmap.mmap(-1, size_bytes))
+    allocates = size_bytes <= _ALLOCATED_BYTES_MAX
+    return map_huge_pages(-1, size_bytes, is_writable=True, allocates=allocates)
 
 
 def map_region(descriptor: int, own_memfd: int) -> memoryview:
