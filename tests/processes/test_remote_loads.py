@@ -180,11 +180,12 @@ def test_ended_load_never_writes_to_the_buffer(small_cluster):
     assert buffer.count(0) == len(buffer)
 
 
-def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
+@pytest.mark.parametrize(("checksum", "is_copied"), [("crc32", True), ("xxh3", False)])
+def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster, checksum, is_copied):
     key = make_key()
     buffer = bytearray(32 * MIB)
     cache = small_cluster.connect(timeout_ms=60_000)
-    cache.put_cache(key, [b"a" * len(buffer)])
+    cache.put_cache(key, [b"a" * len(buffer)], checksum=checksum)
     _, load, stall = start_stalled_load(small_cluster, key, buffer)
     with stall:
         cache.evict_cache(key)
@@ -192,7 +193,8 @@ def test_slow_reader_of_an_evicted_group_gets_a_miss(small_cluster):
         assert not load.done(), "the slow reader delayed neither the eviction nor the put"
     with pytest.raises(pinfold.CallFailed, match="UnknownGroup"):
         load.result()
-    assert buffer.count(b"b") == 0
+    if is_copied:  # pages that were sent by reference may hold the next group by now
+        assert buffer.count(b"b") == 0
 
 
 def test_slow_writer_never_overwrites_the_next_group(small_cluster):
