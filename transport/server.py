@@ -37,6 +37,10 @@ class ServerWire(WriteRunListener):
         if self._is_encrypted and find_cipher() and self._tcp_listener is None:
             self._listen_on_free_port()
 
+    def is_entitled_to_memory(self, peer: str) -> bool:
+        """Return whether a peer's present role lets it see everything in the shared memory."""
+        return self._can_read(peer)
+
     def report_problem(self, peer: str, error: PeerError) -> None:
         self._record_problem(peer, type(error).__name__, str(error))
 

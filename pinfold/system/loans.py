@@ -2,7 +2,8 @@
 
 A transfer can stall for as long as its peer likes, so eviction cannot wait for it. The tier instead
 recalls the loan before the slots get a new owner (USE-1). The rest of a read is then sent as
-zeros, which fail the reader's checksum.
+zeros, which fail the reader's checksum. A recall does not reach pages that the kernel already has
+by reference (`Channel.send_by_reference`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A failure lists the steps of its interleaving. `pytest -s` prints the number of states.
 
-Its 23 configurations have about 4,400 states in all. Each has three slots, one change of owner, and
+Its 27 configurations have about 4,700 states in all. Each has three slots, one change of owner, and
 up to four actors: writers that stall, close or resume late, two stream readers, a shared-memory
 reader, a move, a free, a timeout, a revocation or an erasure. Threads switch at requests, loop
 iterations, loans, the eraser's lock and each block that a stream moves, not at every statement.
@@ -29,6 +29,7 @@ from tests.model_based.slots.actors import (
     write_two_copies,
     write_wrongly,
 )
+from tests.model_based.slots.references import ReferenceWorld, load
 from tests.model_based.slots.scheduler import explore
 from tests.model_based.slots.world import World, make_write
 
@@ -188,3 +189,21 @@ def test_world(name):
     states, outcomes = explore(partial(World, setup, actors))
     print(f"{name}: {states} states")
     assert outcomes >= expected
+
+
+@pytest.mark.parametrize(
+    ("path", "options", "exposure"),
+    [
+        ("plain", {}, {"by reference", "received the next owner"}),
+        ("plain", {"is_entitled": False}, set()),
+        ("plain", {"checksum": "crc32"}, set()),
+        ("encrypted", {}, set()),
+    ],
+    ids=["entitled", "not_entitled", "crc32", "encrypted"],
+)
+def test_load_over_tcp(path, options, exposure):
+    """Only an entitled reader of a plain stream receives the next owner, and never accepts it."""
+    actors = [partial(load, path=path), free, take_over]
+    states, outcomes = explore(partial(ReferenceWorld, actors, **options))
+    print(f"{path} {options}: {states} states")
+    assert outcomes == {"hit", "miss", "bystander sealed", "old sealed", "next sealed"} | exposure

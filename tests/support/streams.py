@@ -52,9 +52,10 @@ def read_metric(cluster, name, *labels):
     return counters[dict(metric.list_series(counters))[labels]]
 
 
-def start_cluster(stack, nodes=("n1",), ssd="0", node_constants=None):
-    values = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
-    values |= {"directory.node_lease": LONG_LEASE, "directory.write": "10m"}
+def start_cluster(stack, nodes=("n1",), ssd="0", node_constants=None, values=None):
+    defaults = {"node.dram": "64MiB", "node.ssd": ssd, "node.group": "16MiB", "node.tenant": "a"}
+    defaults |= {"directory.node_lease": LONG_LEASE, "directory.write": "10m"}
+    values = defaults | (values or {})
     # A running server may refuse a key until it has read the allowlist again.
     keys_folder = Path(stack.enter_context(TemporaryDirectory())) / "keys"
     keys.make_cluster_keys(keys_folder, nodes)

@@ -20,7 +20,7 @@ from pinfold.system.clock import monotonic
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, LIMITS, MIB, BadBytes, Oversize
 from pinfold.transport.buffers import flatten_buffers
-from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, split_into_pieces
+from pinfold.transport.channel import LARGE_FRAME_BYTES, BadFrame, MappedFile, split_into_pieces
 from pinfold.transport.envelope import RunItem, check_block_sizes
 from pinfold.transport.streams import (
     HANDSHAKE_S,
@@ -67,6 +67,8 @@ class Outgoing:
     rank: int | None
     answer: Blocks | NodeRefused | None = None
     buffered_bytes: int = 0
+    file: MappedFile | None = None
+    """The slab, if lent blocks are sent by reference."""
 
 
 @define
@@ -127,6 +129,10 @@ class ServedStream:
     @property
     def is_direct_writer(self) -> bool:
         return self.round is not None and bool(self.round.ranges)
+
+    @property
+    def is_plain_tcp(self) -> bool:
+        return not (self.stream.is_local or self._handshake.is_encrypted)
 
     def run(self, slab: int) -> None:
         error = None
@@ -207,7 +213,10 @@ class ServedStream:
         views = [piece for each in data for piece in each.pieces] if loan else flatten_buffers(data)
         self.stream.send_message(Response(outgoing.first, outgoing.count, answer))
         for piece in self._pacer.pace(views, outgoing.rank):
-            self.stream.send(piece, loan, frame_bytes)
+            if loan and outgoing.file:
+                self.stream.send_by_reference(piece, loan, outgoing.file)
+            else:
+                self.stream.send(piece, loan, frame_bytes)
         # Report after sending, because the loop then counts the buffers as free and starts more
         # reads.
         self._report(self, outgoing)

@@ -20,7 +20,7 @@ from attrs import frozen
 
 from pinfold.core.errors import PeerError, Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Peer
+from pinfold.core.ids import Peer, Tier
 from pinfold.core.limits import PRIORITIES
 from pinfold.core.node import Node
 from pinfold.core.requests import (
@@ -43,7 +43,7 @@ from pinfold.loops.streams.pool import CHECK_MS, StreamPool
 from pinfold.system.clock import monotonic_ms
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
-from pinfold.transport.channel import BadFrame
+from pinfold.transport.channel import BadFrame, MappedFile
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.frames import SMALL_BYTES, FramePool
 from pinfold.transport.keys import public_key_of
@@ -86,6 +86,7 @@ class NodeStreams:
         self._wire = wire
         self._machine = machine
         self._flow = flow
+        self._dram = dram
         self._slots = GuardedSlots(machine, dram, self._step_machine) if dram else None
         self._slab = dram.open_for_writing() if dram else -1
         self._threads: dict[ServedStream, Thread] = {}
@@ -258,6 +259,8 @@ class NodeStreams:
             if not is_lent:
                 target.outgoing.buffered_bytes = sum(answer.sizes)
                 self._count_buffers(target.served, target.outgoing.buffered_bytes)
+            elif self._dram and self._may_send_by_reference(target.served, answer):
+                target.outgoing.file = MappedFile(self._slab, self._dram.memory)
         elif target is None:
             return False
         del self._reply_targets[client, answer.token]
@@ -266,6 +269,19 @@ class NodeStreams:
         target.outgoing.answer = answer
         target.served.orders.put(target.outgoing)
         return True
+
+    def _may_send_by_reference(self, served: ServedStream, answer: Blocks) -> bool:
+        """Return whether it is harmless if a reader of lent blocks gets their slots' next owner.
+
+        The reader must detect that, for which CRC-32 is too short, and be entitled to those bytes.
+        Its role is looked up for each read, because it can change while a stream is open.
+        """
+        return (
+            served.is_plain_tcp
+            and answer.tier is Tier.DRAM
+            and answer.checksum == "xxh3"
+            and self._wire.is_entitled_to_memory(served.client)
+        )
 
     def _count_buffers(self, served: ServedStream, change: int) -> None:
         served.buffered_bytes += change
