@@ -4,7 +4,7 @@
 
 full_cache      engines on a full cache, against Redis, Mooncake Store and the last release. For one
                 measurement, see `python -m benchmarks.full_cache --help`
-loads           loads alone, against Redis
+loads           loads alone, against Redis; a node's CPU time for them, against release 0.6
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 

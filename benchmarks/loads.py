@@ -1,16 +1,21 @@
-"""Loads alone: one engine loads cached prompts, from pinfold and from Redis in turns."""
+"""Loads alone: one engine loads cached prompts, from pinfold and from its baselines in turns."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
+from math import ceil
+from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks import peers
 from benchmarks.engine_load import (
     CLIENTS,
     HOST_KEYS,
+    KIB,
     MIB,
     TCP,
     TCP_KEYS,
@@ -18,18 +23,35 @@ from benchmarks.engine_load import (
     PinfoldClient,
     check_stamps,
     make_buffers,
+    read_cpu_us,
     start_servers,
     write_stamps,
 )
 from benchmarks.full_cache import SIZES, SYSTEMS, choose_redis
+from benchmarks.last_release import start_released_servers
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
 from pinfold.core.runs import RECOMMENDED_RUN
 
 PATHS = HOST_KEYS, TCP, TCP_KEYS
 PROMPT_CHUNKS = 16
-TOTAL_BYTES = 256 * MIB
-"""The size of all prompts, which is several times that of an L3 cache."""
-RATIOS_MIN = {(TCP, 2 * MIB): 1.05}
+TOTAL_BYTES_MIN = 256 * MIB
+PLAIN_TCP_SIZES = {MIB: "1 MiB", 4 * MIB: "4 MiB", 16 * MIB: "16 MiB"}
+RATIOS_MIN = {(TCP, MIB): 1.05, (TCP, 2 * MIB): 1.05, (TCP, 4 * MIB): 1.15, (TCP, 16 * MIB): 1.15}
+"""The lowest rates relative to Redis, by path and chunk size."""
+RELEASE = "0.6"
+"""The last release whose nodes copy what they send over plain TCP."""
+RELEASED_TCP = f"{TCP} of release {RELEASE}"
+"""That release's servers, with the present client."""
+NODE_CPU_RATIO_MAX = 0.5
+
+
+class Round(NamedTuple):
+    gb_per_s: float
+    node_s_per_gb: float
+
+
+Rounds = dict[str, list[Round]]
+"""By system."""
 
 
 def _name_chunks(first: int) -> list[str]:
@@ -44,70 +66,149 @@ def _store_prompts(client: Any, prompts: dict[int, Buffers]) -> None:
         assert "lost" not in client.store(0, buffers)
 
 
-def _time_loads(client: Any, prompts: dict[int, Buffers]) -> float:
-    """Return the seconds that loading each prompt once takes, without the lookups."""
+def _time_loads(client: Any, node: int, prompts: dict[int, Buffers]) -> Round:
+    """Load each prompt once. The time excludes the lookups, in which the node has no part."""
     elapsed = 0.0
+    cpu_us = 0
     for first, buffers in prompts.items():
         for buffer in buffers:
             write_stamps(buffer, 0)
         assert client.find_prefix(_name_chunks(first)) == PROMPT_CHUNKS
+        cpu_before_us = read_cpu_us(node)
         started = time.perf_counter()
         assert client.load(buffers) == PROMPT_CHUNKS
         elapsed += time.perf_counter() - started
+        cpu_us += read_cpu_us(node) - cpu_before_us
         for chunk, buffer in enumerate(buffers, first):
             check_stamps(buffer, chunk)
     client.end_request()
     if isinstance(client, PinfoldClient):
         client.background.submit(bool).result()  # or the release would slow the next system
-    return elapsed
+    gb = sum(len(buffer) for buffers in prompts.values() for buffer in buffers) / 1e9
+    return Round(gb / elapsed, cpu_us / 1e6 / gb)
 
 
-def measure_rates(
-    systems: list[str], size: int, rounds: int, total_bytes: int = TOTAL_BYTES
-) -> dict[str, list[float]]:
-    """Return each system's GB/s in each round."""
+def choose_total_bytes() -> int:
+    """Return a size for all prompts that is at least twice that of the CPU's largest cache."""
+    files = Path("/sys/devices/system/cpu/cpu0/cache").glob("index*/size")
+    cache_bytes = max((int(file.read_text().rstrip("K\n")) * KIB for file in files), default=1)
+    return TOTAL_BYTES_MIN * ceil(2 * cache_bytes / TOTAL_BYTES_MIN)
+
+
+def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: int) -> Rounds:
     memory, buffers = make_buffers(size, total_bytes // size)
     starts = range(0, len(buffers), PROMPT_CHUNKS)
     prompts = {start + 1: buffers[start : start + PROMPT_CHUNKS] for start in starts}
-    rates: dict[str, list[float]] = {system: [] for system in systems}
+    results: Rounds = {system: [] for system in systems}
     with ExitStack() as stack:
-        clients = {}
+        timers = {}
         for system in systems:
-            servers = stack.enter_context(start_servers(system, 2 * total_bytes))
-            client = clients[system] = CLIENTS[system](system, servers.address, memory)
+            if system == RELEASED_TCP:
+                servers = stack.enter_context(start_released_servers(RELEASE, 2 * total_bytes))
+                client = PinfoldClient(TCP, servers.address, memory)
+            else:
+                servers = stack.enter_context(start_servers(system, 2 * total_bytes))
+                client = CLIENTS[system](system, servers.address, memory)
             if isinstance(client, PinfoldClient):
                 client.run = RECOMMENDED_RUN
                 stack.enter_context(client.cache)
                 stack.enter_context(client.background)
             _store_prompts(client, prompts)
-            _time_loads(client, prompts)
+            timers[system] = partial(_time_loads, client, servers.pids["node"], prompts)
+            timers[system]()
         for number in range(rounds):
             for system in reversed(systems) if number % 2 else systems:
-                rates[system].append(total_bytes / 1e9 / _time_loads(clients[system], prompts))
-    return rates
+                results[system].append(timers[system]())
+    return results
 
 
-def run(size: RunSize) -> SectionResult:
-    rounds = 7 if size is FULL else 1
-    result = SectionResult(
-        f"One engine loads {PROMPT_CHUNKS} chunks per call; medians of {rounds} interleaved rounds."
-    )
+def _format_rate(results: Rounds, path: str) -> str:
+    rate = median(each.gb_per_s for each in results[path])
+    return f"{_compare_rate(results, path):.2f} ({rate:.2f})"
+
+
+def _compare_rate(results: Rounds, path: str) -> float:
+    """Return the median rate of `path` relative to each round's fastest Redis."""
+    columns = [[each.gb_per_s for each in results[name]] for name in (path, *choose_redis(path))]
+    return median(ours / max(redis) for ours, *redis in zip(*columns, strict=True))
+
+
+def _compare_node_cpu(results: Rounds) -> float:
+    pairs = zip(results[TCP], results[RELEASED_TCP], strict=True)
+    return median(ours.node_s_per_gb / released.node_s_per_gb for ours, released in pairs)
+
+
+def list_failures(results: Rounds, path: str, size: int) -> list[str]:
+    """Return the ratios that miss their bound. A baseline that was not measured has none."""
+    failures = []
+    case = f"{SYSTEMS[path]}, {size // KIB} KiB"
+    if results.keys() >= set(choose_redis(path)):
+        ratio = _compare_rate(results, path)
+        if ratio < (lowest := RATIOS_MIN.get((path, size), 0)):
+            failures.append(f"{case}: {ratio:.2f} of Redis, below {lowest}")
+    if RELEASED_TCP in results and (ratio := _compare_node_cpu(results)) > NODE_CPU_RATIO_MAX:
+        failures.append(
+            f"{case}: the node needs {ratio:.2f} of the CPU time of release {RELEASE}, "
+            f"above {NODE_CPU_RATIO_MAX}"
+        )
+    return failures
+
+
+def _compare_paths(result: SectionResult, rounds: int) -> None:
     rows = []
     for path in PATHS:
         row = [f"Loads alone, {SYSTEMS[path].removeprefix('pinfold, ')}"]
-        for chunk_size, label in SIZES.items():
+        for size, label in SIZES.items():
             log_progress(f"  {label}: {SYSTEMS[path]}")
+            systems = *choose_redis(path), path
             try:
-                rates = measure_rates([*choose_redis(path), path], chunk_size, rounds)
+                results = measure_rounds(systems, size, rounds, choose_total_bytes())
             except peers.NotInstalledError as error:
                 result.missing = [str(error)]
                 row.append("-")
                 continue
-            ratio = median(ours / max(redis) for *redis, ours in zip(*rates.values(), strict=True))
-            row.append(f"{ratio:.2f} ({median(rates[path]):.2f})")
-            if size is FULL and ratio < (lowest := RATIOS_MIN.get((path, chunk_size), 0)):
-                result.failures.append(f"{row[0]}, {label}: {ratio:.2f} of Redis, below {lowest}")
+            row.append(_format_rate(results, path))
+            result.failures += list_failures(results, path, size)
         rows.append(tuple(row))
     title = "Loads relative to the best Redis, over TLS where pinfold encrypts (GB/s)"
     result.tables.append(Table(title, ("Chunk size", *SIZES.values()), rows))
+
+
+def _list_installed(result: SectionResult, systems: Sequence[str]) -> Sequence[str]:
+    """Return the systems if they can run. Otherwise note why they cannot, and return none."""
+    try:
+        measure_rounds(systems, MIB, 0, PROMPT_CHUNKS * MIB)
+    except peers.NotInstalledError as error:
+        if str(error) not in result.missing:
+            result.missing.append(str(error))
+        return ()
+    return systems
+
+
+def _compare_plain_tcp(result: SectionResult, rounds: int) -> None:
+    redis = _list_installed(result, choose_redis(TCP))
+    released = _list_installed(result, [RELEASED_TCP])
+    rates = ["Rate relative to the best Redis (GB/s)"]
+    cpu = [f"Node's CPU per byte relative to release {RELEASE} (s/GB)"]
+    for size, label in PLAIN_TCP_SIZES.items():
+        log_progress(f"  {label}: plain TCP")
+        results = measure_rounds([*redis, TCP, *released], size, rounds, choose_total_bytes())
+        node_s_per_gb = median(each.node_s_per_gb for each in results[TCP])
+        rates.append(_format_rate(results, TCP) if redis else "-")
+        cpu.append(f"{_compare_node_cpu(results):.2f} ({node_s_per_gb:.2f})" if released else "-")
+        result.failures += list_failures(results, TCP, size)
+    head = "Chunk size", *PLAIN_TCP_SIZES.values()
+    result.tables.append(Table("Loads over plain TCP", head, [tuple(rates), tuple(cpu)]))
+
+
+def run(size: RunSize) -> SectionResult:
+    rounds = FULL.rounds if size is FULL else 1
+    result = SectionResult(
+        f"One engine loads {PROMPT_CHUNKS} chunks per call, from {choose_total_bytes() // MIB} MiB "
+        f"of prompts; medians of {rounds} interleaved rounds."
+    )
+    _compare_paths(result, rounds)
+    _compare_plain_tcp(result, rounds)
+    if size is not FULL:
+        result.failures.clear()  # one round is too noisy to judge
     return result

@@ -106,8 +106,29 @@ def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
 
 @pytest.mark.processes
 def test_loads_benchmark_measures_each_round() -> None:
-    rates = loads.measure_rates([engine_load.TCP], 128 << 10, 2, 8 << 20)
-    assert [rate > 0 for rate in rates[engine_load.TCP]] == [True, True]
+    results = loads.measure_rounds([engine_load.TCP], 128 << 10, 2, 8 << 20)
+    assert [min(each) > 0 for each in results[engine_load.TCP]] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("mib", "rate", "cpu", "failures"),
+    [
+        (1, 106, 49, 0),
+        (1, 104, 49, 1),
+        (4, 116, 49, 0),
+        (4, 114, 49, 1),
+        (16, 114, 49, 1),
+        (16, 116, 51, 1),
+    ],
+)
+def test_loads_benchmark_fails_beyond_its_bounds(mib, rate, cpu, failures) -> None:
+    results = {
+        engine_load.TCP: [loads.Round(rate, cpu)],
+        engine_load.REDIS_PY: [loads.Round(50, 1)],
+        engine_load.REDIS_ZERO_COPY: [loads.Round(100, 1)],
+        loads.RELEASED_TCP: [loads.Round(900, 100)],
+    }
+    assert len(loads.list_failures(results, engine_load.TCP, mib << 20)) == failures
 
 
 @pytest.mark.processes
