@@ -30,7 +30,8 @@ class Loan:
     def __exit__(self, *exception: object) -> None:
         with self._changed:
             self._users -= 1
-            self._changed.notify_all()
+            if self._is_recalled:  # only a recall waits
+                self._changed.notify_all()
 
     def recall(self) -> None:
         """End the loan, and wait for the accesses that have already begun."""

@@ -58,7 +58,6 @@ class TcpSocket(Socket):
         return self
 
     def sendmsg(self, parts, ancillary, flags):
-        assert self.is_blocking or flags & socket.MSG_DONTWAIT, "the socket has stayed non-blocking"
         self.peer.unread.append(b"".join(parts))
         return sum(map(len, parts))
 
@@ -70,6 +69,7 @@ class TcpSocket(Socket):
         return count
 
     def recvmsg_into(self, views, ancillary, flags):
+        assert self.is_blocking, "the socket has stayed non-blocking"
         self.world.pause(until=lambda: self.unread or self.is_closed)
         if not self.unread:
             return (0,)
