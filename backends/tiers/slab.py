@@ -287,7 +287,7 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
 
     size = 1 << (2 * slots).bit_length()
     _, _, data_offset = _compute_section_offsets(slots, size)
-    descriptor = _create_memfd()
+    descriptor = create_memfd("pinfold")
     try:
         os.fchmod(descriptor, 0o600)
         os.ftruncate(descriptor, data_offset + slots * SLOT_BYTES)
@@ -300,15 +300,15 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
         os.close(descriptor)
 
 
-def _create_memfd() -> int:
+def create_memfd(name: str) -> int:
     """Create an anonymous in-memory file, and return its descriptor. Raises OSError.
 
     Python builds for very old systems, such as conda-forge's, lack `os.memfd_create` even if the
     running system supports it.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("pinfold", _MEMFD_FLAGS)
-    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold", _MEMFD_FLAGS))
+        return os.memfd_create(name, _MEMFD_FLAGS)
+    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MEMFD_FLAGS))
     if descriptor < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))

@@ -101,7 +101,7 @@ class Chunks:
                 "pinfold: with a cell list as the endpoint, the option cell must name this "
                 "engine's home cell"
             )
-        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
+        shorten_switch_interval()
         self._label = label and MODEL_LABEL + label
         self._health = health or Health(endpoint, log)
         self._tier = Tier[tier.upper()]
@@ -530,6 +530,10 @@ class Chunks:
         self._load_threads.shutdown(wait=True, cancel_futures=True)
         self._threads.shutdown(wait=True, cancel_futures=True)
         self._cache.close()
+
+
+def shorten_switch_interval() -> None:
+    sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
 
 
 def describe_source(route: Route) -> str:

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from concurrent.futures import Future
 from threading import Lock
-from typing import Any
+from typing import Any, NamedTuple
 
 from attrs import define, field
 
-from pinfold.core.ids import Key
-from pinfold.engines.paged import BlockCopier, Piece
+from pinfold.engines.batches import PackedRoute
+from pinfold.engines.paged import Piece
 from pinfold.system.clock import monotonic
 
-Shard = tuple[Key, Piece]
-"""One worker's part of a chunk: its cache key and its blocks."""
+
+class Shard(NamedTuple):
+    """One worker's part of a chunk. Its cache key is made only where it is transferred."""
+
+    chunk: bytes
+    number: int
+    piece: Piece
+    route: PackedRoute | None = None
+    """For a load, where the lookup has found it."""
+    parent: bytes | None = None
+    """For a store, the chunk's predecessor."""
 
 
 @define(eq=False)
@@ -31,11 +39,3 @@ class Job:
     """Held while a load writes to the blocks."""
     steps: list[Future[Any]] = field(factory=list)
     """The first copies blocks. For a store, it appends one for each batch that it sends."""
-
-
-def pair_keys_with_rows(
-    copier: BlockCopier, batch: Sequence[Shard], rows: Sequence[Any]
-) -> list[tuple[Key, list[memoryview]]]:
-    """Return the argument of `Chunks.store` or `Chunks.load` for shards in these rows."""
-    pairs = zip(batch, rows, strict=True)
-    return [(key, [copier.view_chunk(piece.group, row)]) for (key, piece), row in pairs]

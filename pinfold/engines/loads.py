@@ -10,18 +10,15 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.engines.chunks import Chunks
-from pinfold.engines.gil_limit import ThreadLimit
-from pinfold.engines.jobs import Job, Shard, pair_keys_with_rows
-from pinfold.engines.paged import BlockCopier, TransferWindow
+from pinfold.engines.jobs import Job, Shard
+from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.paged import BlockCopier
+from pinfold.engines.transfers import LOAD_TIMEOUT_MS, Transfers
 from pinfold.system.clock import monotonic
 
 BATCH_BYTES_MIN: Final = 4 * 2**20
 """A smaller batch is not worth a thread of its own."""
 BATCH_BYTES_MAX: Final = 32 * 2**20
-"""A load with one thread takes twice as much, because each batch costs a few GIL handovers."""
-LOAD_TIMEOUT_MS: Final = 2_000
-"""The timeout for one batch, unless the option `timeout` is set."""
 
 
 def count_useful_rows(row_bytes: int, threads: int) -> int:
@@ -61,6 +58,7 @@ class _Part:
 @define(eq=False)
 class _Load:
     job: Job
+    template: KeyTemplate | None
     is_probe: bool = False
     parts: dict[str, _Part] = field(factory=lambda: defaultdict(_Part))
     batches: deque[tuple[_Part, list[Shard]]] = field(factory=deque)
@@ -75,45 +73,42 @@ class _Load:
 
 
 class LoadPipeline:
-    """Spreads each load over the `threads` load threads of `chunks`. Loads take turns by batch."""
+    """Spreads each load over the load threads of `transfers`. Loads take turns by batch."""
 
-    def __init__(
-        self,
-        chunks: Chunks,
-        window: TransferWindow,
-        copier: BlockCopier,
-        threads: int,
-        timeout_ms: int,
-    ) -> None:
-        self._chunks = chunks
-        self._window = window
+    def __init__(self, transfers: Transfers, copier: BlockCopier) -> None:
+        self._transfers = transfers
+        self._window = transfers.load_window
         self._copier = copier
-        self._threads = threads
-        self._timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
+        self._threads = transfers.threads
+        self._submit_fetch = transfers.load_threads.submit
         self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
         self._stalled_until_s = 0.0
         self._lock = Lock()  # guards the running loads
         self._running: set[_Load] = set()
-        self._limit = ThreadLimit(threads, copier.row_bytes)
         self._clock = _SharedClock()
         self._samples: deque[tuple[str, int, float]] = deque()
 
-    def start(self, job: Job, shards: Iterable[tuple[str, Shard]]) -> Future[bool]:
+    def start(
+        self, job: Job, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
+    ) -> Future[bool]:
         """Load shards, each given after its source, into their blocks. Stop at the first failure.
 
-        A load without shards fails. Once the result is set, no thread accesses the blocks.
+        A load without shards or without a `template` fails. Once the result is set, no thread
+        accesses the blocks.
         """
-        load = _Load(job)
-        self._submit(self._chunks.submit_load, self._plan_batches, load, shards)
+        load = _Load(job, template)
+        self._submit(self._submit_fetch, self._plan_batches, load, shards)
         return load.result
 
-    def start_probe(self, shards: Iterable[tuple[str, Shard]]) -> None:
+    def start_probe(
+        self, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
+    ) -> None:
         """Fetch shards only to time their sources, unless another probe is running."""
         with self._lock:
             if any(load.is_probe for load in self._running):
                 return
-        probe = _Load(Job("", True, None), is_probe=True)
-        self._submit(self._chunks.submit_load, self._plan_batches, probe, shards)
+        probe = _Load(Job("", True, None), template, is_probe=True)
+        self._submit(self._submit_fetch, self._plan_batches, probe, shards)
 
     def take_samples(self) -> list[tuple[str, int, float]]:
         """Return each source of the finished loads, with its shards and the time to fetch them."""
@@ -162,18 +157,16 @@ class LoadPipeline:
         """End this fetching task, and queue others up to the limit, behind those of other loads."""
         with self._lock:
             load.fetchers -= 1
-            count = max(0, min(self._limit.threads - load.fetchers, len(load.batches)))
+            count = max(0, min(self._threads - load.fetchers, len(load.batches)))
             load.fetchers += count
         for _ in range(count):
-            self._submit(self._chunks.submit_load, self._fetch_next_batch, load)
+            self._submit(self._submit_fetch, self._fetch_next_batch, load)
 
     def _choose_batch_size(self, shards: int) -> int:
         """Give every thread a batch, and leave rows for the one that is uploading."""
         row_bytes = self._copier.row_bytes
-        threads = self._limit.threads
-        bytes_max = BATCH_BYTES_MAX * (2 if threads == 1 else 1)
         share = max(-(-shards // self._threads), BATCH_BYTES_MIN // row_bytes)
-        limit = min(bytes_max // row_bytes, self._window.rows // (self._threads + 1))
+        limit = min(BATCH_BYTES_MAX // row_bytes, self._window.rows // (self._threads + 1))
         return max(1, min(share, limit))
 
     def _fetch_next_batch(self, load: _Load) -> None:
@@ -201,15 +194,14 @@ class LoadPipeline:
             self._replace_fetcher(load)
 
     def _fetch(self, load: _Load, part: _Part, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
-        started_s = monotonic()
-        deadline_s = started_s + self._timeout_ms / 1_000
-        targets = pair_keys_with_rows(self._copier, batch, rows)
+        if load.template is None:
+            return False
+        deadline_s = monotonic() + self._transfers.load_timeout_ms / 1_000
         share_s = self._clock.add_fetches(1)
         try:
-            is_fetched = all(self._chunks.load(targets, self._timeout_ms))
+            is_fetched = self._transfers.load(batch, rows, load.template)
         finally:
             elapsed_s = self._clock.add_fetches(-1) - share_s
-        self._limit.record_batch((monotonic() - started_s) / len(batch))
         has_timed_out = not is_fetched and monotonic() > deadline_s - 0.1
         if is_fetched or has_timed_out:
             part.fetches.append((len(batch), elapsed_s))
@@ -221,7 +213,7 @@ class LoadPipeline:
 
     def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:
         job = load.job
-        pieces = [piece for _, piece in batch]
+        pieces = [shard.piece for shard in batch]
         try:
             if load.is_probe:
                 return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import weakref
 from abc import ABC, abstractmethod
 from bisect import insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,7 +15,8 @@ import numpy as np
 import torch
 
 from pinfold.backends.tensors import use_cuda_stream, warn_once_of_failed_pinning
-from pinfold.transport.released.regions import shared_buffer
+from pinfold.backends.tiers.slab import create_memfd
+from pinfold.transport.huge_pages import map_huge_pages
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096
@@ -34,14 +37,19 @@ class Piece(NamedTuple):
 class TransferWindow:
     """Host memory for chunks in transit, in rows of one chunk.
 
-    A node on this host maps it, and stores from it with one copy. If `pinned`, the memory is
-    registered with `device`, by default the current CUDA device of the creating thread. If that
-    fails, it stays pageable.
+    It is a memfd, so that the transfer process can map it, whatever the size of `/dev/shm`. If
+    `pinned`, the memory is registered with `device`, by default the current CUDA device of the
+    creating thread. If that fails, it stays pageable.
     """
 
     def __init__(self, rows: int, row_bytes: int, *, pinned: bool, device: Any = None) -> None:
         self.rows = rows
-        self._memory = torch.frombuffer(shared_buffer(rows * row_bytes), dtype=torch.int8)
+        self.descriptor = create_memfd("pinfold-window")
+        self._close_descriptor = weakref.finalize(self, os.close, self.descriptor)
+        size = rows * row_bytes
+        os.ftruncate(self.descriptor, size)
+        self.memory = map_huge_pages(self.descriptor, size, is_writable=True, allocates=True)
+        self._memory = torch.frombuffer(self.memory, dtype=torch.int8)
         self._free = list(self._memory.view(rows, row_bytes))[::-1]
         self._changed = Condition()
         self.is_pinned = False
@@ -69,6 +77,10 @@ class TransferWindow:
                 self._changed.wait(0.05)
         return []
 
+    def locate(self, row: Any) -> int:
+        """Return a row's offset in `memory`."""
+        return int(row.storage_offset())
+
     def release(self, rows: Sequence[Any]) -> None:
         with self._changed:
             for row in rows:
@@ -76,6 +88,7 @@ class TransferWindow:
             self._changed.notify_all()
 
     def close(self) -> None:
+        self._close_descriptor()
         if self.is_pinned:
             self.is_pinned = False
             with _cuda.device(self._device):

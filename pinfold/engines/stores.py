@@ -11,14 +11,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import chain
 from threading import Condition
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.engines.chunks import Chunks
-from pinfold.engines.jobs import Job, pair_keys_with_rows
+from pinfold.engines.jobs import Job, Shard
 from pinfold.engines.lookups import CachedShards, KeyTemplate
-from pinfold.engines.paged import BlockCopier, Piece, TransferWindow
+from pinfold.engines.paged import BlockCopier
+from pinfold.engines.transfers import Transfers
 from pinfold.system.clock import monotonic
 
 STORE_TIMEOUT_MS: Final = 10_000
@@ -29,26 +29,18 @@ Blocks = Collection[int] | None
 """The IDs of the blocks that the engine wants back from a store, or None for all."""
 
 
-class Offer(NamedTuple):
-    """A shard that the engine wants stored. Its cache key is made later, in another thread."""
-
-    chunk: bytes
-    shard: int
-    piece: Piece
-
-    def has_any(self, blocks: Blocks) -> bool:
-        return blocks is None or any(block in blocks for block in self.piece.block_ids)
+def _has_any(shard: Shard, blocks: Blocks) -> bool:
+    return blocks is None or any(block in blocks for block in shard.piece.block_ids)
 
 
 @define(eq=False)
 class _Store:
     job: Job
     template: KeyTemplate
-    parents: Mapping[bytes, bytes]
-    queued: deque[Offer]
-    urgent: deque[Offer] = field(factory=deque)
+    queued: deque[Shard]
+    urgent: deque[Shard] = field(factory=deque)
     """The shards whose blocks the engine is waiting for."""
-    copying: Offer | None = None
+    copying: Shard | None = None
     is_answered: bool = False
     """Whether the cached shards are known. Until then, only urgent ones are copied."""
     is_complete: bool = True
@@ -60,15 +52,10 @@ class StorePipeline:
     """Copies stores in their order of arrival, and sends batches of up to `batch_rows` shards."""
 
     def __init__(
-        self,
-        chunks: Chunks,
-        window: TransferWindow,
-        copier: BlockCopier,
-        batch_rows: int,
-        timeout_ms: int,
+        self, transfers: Transfers, copier: BlockCopier, batch_rows: int, timeout_ms: int
     ) -> None:
-        self._chunks = chunks
-        self._window = window
+        self._transfers = transfers
+        self._window = transfers.store_window
         self._copier = copier
         self._batch_rows = batch_rows
         self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
@@ -78,15 +65,9 @@ class StorePipeline:
         self._changed = Condition()
         self._stores: dict[Job, _Store] = {}
 
-    def start(
-        self,
-        job: Job,
-        template: KeyTemplate,
-        offers: Sequence[Offer],
-        parents: Mapping[bytes, bytes],
-    ) -> None:
-        """Queue a store, which waits for `skip_cached`. `parents` has each chunk's predecessor."""
-        store = _Store(job, template, parents, deque(offers))
+    def start(self, job: Job, template: KeyTemplate, shards: Iterable[Shard]) -> None:
+        """Queue a store, which waits for `skip_cached`."""
+        store = _Store(job, template, deque(shards))
         job.steps.append(store.result)
         with self._changed:
             self._stores[job] = store
@@ -100,8 +81,10 @@ class StorePipeline:
             if cached is None:
                 self._drop(store, store.queued)
             else:
-                missing = [o for o in store.queued if o.shard not in cached.get(o.chunk, ())]
-                self._chunks.count_outcomes(["existed"] * (len(store.queued) - len(missing)))
+                missing = [
+                    each for each in store.queued if each.number not in cached.get(each.chunk, ())
+                ]
+                self._transfers.count_outcomes(["existed"] * (len(store.queued) - len(missing)))
                 store.queued = deque(missing)
             store.is_answered = True
             self._changed.notify_all()
@@ -115,13 +98,13 @@ class StorePipeline:
         with self._changed:
             stores = {self._stores[job]: wanted[job] for job in wanted if job in self._stores}
             for store, blocks in stores.items():
-                store.urgent += [offer for offer in store.queued if offer.has_any(blocks)]
-                store.queued = deque(offer for offer in store.queued if not offer.has_any(blocks))
+                store.urgent += [shard for shard in store.queued if _has_any(shard, blocks)]
+                store.queued = deque(shard for shard in store.queued if not _has_any(shard, blocks))
             self._changed.notify_all()
 
             def are_blocks_free() -> bool:
                 return not any(
-                    store.urgent or (store.copying and store.copying.has_any(blocks))
+                    store.urgent or (store.copying and _has_any(store.copying, blocks))
                     for store, blocks in stores.items()
                 )
 
@@ -138,10 +121,10 @@ class StorePipeline:
             self._changed.notify_all()
             self._changed.wait_for(are_blocks_free)
 
-    def _drop(self, store: _Store, offers: deque[Offer]) -> None:
-        self._chunks.count_outcomes(["dropped"] * len(offers))
-        store.is_complete &= not offers
-        offers.clear()
+    def _drop(self, store: _Store, shards: deque[Shard]) -> None:
+        self._transfers.count_outcomes(["dropped"] * len(shards))
+        store.is_complete &= not shards
+        shards.clear()
 
     def _copy_until_idle(self) -> None:
         while store := self._await_next_store():
@@ -196,41 +179,37 @@ class StorePipeline:
 
         wanted = min(len(store.urgent) + len(store.queued), self._batch_rows)
         rows = self._window.take(wanted, is_overtaken)
-        batch: list[Offer] = []
+        batch: list[Shard] = []
         try:
-            while len(batch) < len(rows) and (offer := self._copy_next(store, rows[len(batch)])):
-                batch.append(offer)
+            while len(batch) < len(rows) and (shard := self._copy_next(store, rows[len(batch)])):
+                batch.append(shard)
         finally:
             self._window.release(rows[len(batch) :])
             if batch:
-                sending = self._chunks.submit(self._send, store, batch, rows[: len(batch)])
+                sending = self._transfers.store_threads.submit(
+                    self._send, store, batch, rows[: len(batch)]
+                )
                 store.job.steps.append(sending)
 
-    def _copy_next(self, store: _Store, row: Any) -> Offer | None:
+    def _copy_next(self, store: _Store, row: Any) -> Shard | None:
         with self._changed:
             if self._select_store() is not store:
                 return None
-            offer = store.copying = (store.urgent or store.queued).popleft()
+            shard = store.copying = (store.urgent or store.queued).popleft()
         try:
-            if len(offer.piece.block_ids) != self._copier.blocks_per_chunk:
+            if len(shard.piece.block_ids) != self._copier.blocks_per_chunk:
                 raise ValueError("the engine asked to store a partly filled chunk")
-            self._copier.copy_blocks_to_host(offer.piece, row, store.job.after)
+            self._copier.copy_blocks_to_host(shard.piece, row, store.job.after)
         finally:
             with self._changed:
                 store.copying = None
                 self._changed.notify_all()
-        store.job.size_bytes += self._copier.chunk_bytes[offer.piece.group]
-        return offer
+        store.job.size_bytes += self._copier.chunk_bytes[shard.piece.group]
+        return shard
 
-    def _send(self, store: _Store, batch: Iterable[Offer], rows: Sequence[Any]) -> bool:
+    def _send(self, store: _Store, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
         try:
-            shards = []
-            for chunk, shard, piece in batch:
-                key = store.template.make_key(chunk, shard)
-                if parent := store.parents.get(chunk):
-                    self._chunks.link([store.template.make_key(parent, shard), key])
-                shards.append((key, piece))
-            return all(self._chunks.store(pair_keys_with_rows(self._copier, shards, rows)))
+            return self._transfers.store(batch, rows, store.template)
         finally:
             self._window.release(rows)
 

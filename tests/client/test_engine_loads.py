@@ -10,19 +10,19 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 
 import torch
 
-from pinfold import Key, Layout
 from pinfold.embed.local import LocalCache
-from pinfold.engines import gil_limit, loads
+from pinfold.engines import loads
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.jobs import Job
-from pinfold.engines.paged import CpuCopier, Piece, TransferWindow
+from pinfold.engines.jobs import Job, Shard
+from pinfold.engines.paged import CpuCopier, Piece
 from tests.support.engine_cluster import make_engines_connect_to_cache
+from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
 from tests.support.processes import wait_until
 
 SIZE = 4_096
 STORED = 8
 WAIT_S = 30
-SHARDS = [(Key("t", "m", "r", Layout(), str(n), 1), Piece(0, 0, [n])) for n in range(STORED + 1)]
+SHARDS = [Shard(bytes([n]), 0, Piece(0, 0, [n])) for n in range(STORED + 1)]
 """Shard n is filled with n + 1, and belongs into block n. The last one is not stored."""
 
 
@@ -33,22 +33,24 @@ def list_shards(numbers, sources="a"):
 class Worker:
     def __init__(self, threads, rows):
         self.layer = torch.zeros(len(SHARDS), SIZE, dtype=torch.int8)
-        self.chunks = Chunks("the-endpoint", threads=threads)
-        self.chunks.store([(SHARDS[n][0], [bytes([n + 1]) * SIZE]) for n in range(STORED)])
+        with closing(Chunks("the-endpoint")) as chunks:
+            keys = [TEMPLATE.make_key(shard.chunk) for shard in SHARDS]
+            chunks.store([(keys[n], [bytes([n + 1]) * SIZE]) for n in range(STORED)])
         self.copier = CpuCopier([[self.layer]], 1)
-        self.window = TransferWindow(rows, SIZE, pinned=False)
-        self.pipeline = loads.LoadPipeline(self.chunks, self.window, self.copier, threads, 60_000)
+        self.transfers = make_transfers_in_threads(threads, rows, SIZE)
+        self.window = self.transfers.load_window
+        self.pipeline = loads.LoadPipeline(self.transfers, self.copier)
 
     def load(self, numbers, sources="a"):
         self.job = Job("request", True, None)
-        return self.pipeline.start(self.job, list_shards(numbers, sources))
+        return self.pipeline.start(self.job, TEMPLATE, list_shards(numbers, sources))
 
     def list_loaded_blocks(self):
         return [n for n, block in enumerate(self.layer) if (block == n + 1).all()]
 
     def close(self):
         self.pipeline.close()
-        self.chunks.close()
+        self.transfers.close()
         assert len(self.window._free) == self.window.rows
 
 
@@ -74,7 +76,7 @@ def test_one_load_fetches_in_all_threads_at_once(make_worker):
         assert len(batch) == STORED // 4
         together.wait(WAIT_S)
 
-    call_before(worker.chunks, "load", wait_for_other_threads)
+    call_before(worker.transfers, "load", wait_for_other_threads)
     assert worker.load(range(STORED)).result()
     assert worker.list_loaded_blocks() == list(range(STORED))
     assert worker.job.size_bytes == STORED * SIZE
@@ -88,7 +90,7 @@ def test_next_batch_is_fetched_during_an_upload(make_worker):
         assert len(batch) == 1
         wait_until(lambda: len(fetched) == 2, "the second batch is fetched")
 
-    call_before(worker.chunks, "load", fetched.append)
+    call_before(worker.transfers, "load", fetched.append)
     call_before(worker.copier, "copy_blocks_from_host", wait_for_second_fetch)
     assert worker.load([0, 1]).result()
 
@@ -105,12 +107,12 @@ def test_short_load_overtakes_a_long_one(make_worker):
     worker = make_worker(threads=1, rows=2)
     order = []
     queued = Event()
-    worker.chunks.submit_load(queued.wait)
-    call_before(worker.chunks, "load", lambda batch: order.append(batch[0][0].prefix))
+    worker.transfers.load_threads.submit(queued.wait)
+    call_before(worker.transfers, "load", lambda batch: order.append(batch[0].chunk[0]))
     results = worker.load([0, 1, 2]), worker.load([7])
     queued.set()
     assert all(result.result() for result in results)
-    assert order == ["0", "7", "1", "2"]
+    assert order == [0, 7, 1, 2]
 
 
 def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
@@ -119,7 +121,7 @@ def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
     worker.pipeline.upload_thread.submit(may_upload.wait)
     result = worker.load([0, STORED, 1])
     for _ in range(4):  # each lets one queued task end
-        worker.chunks.submit_load(int).result()
+        worker.transfers.load_threads.submit(int).result()
     ended_early = result.done()
     may_upload.set()
     assert (ended_early, result.result(), worker.list_loaded_blocks()) == (False, False, [0])
@@ -127,7 +129,7 @@ def test_failed_load_stops_fetching_and_ends_after_its_uploads(make_worker):
 
 def test_dropped_load_writes_no_block(make_worker):
     worker = make_worker(threads=1, rows=2)
-    call_before(worker.chunks, "load", lambda _: setattr(worker.job, "is_dropped", True))
+    call_before(worker.transfers, "load", lambda _: setattr(worker.job, "is_dropped", True))
     assert (worker.load([0]).result(), worker.list_loaded_blocks()) == (False, [])
 
 
@@ -136,7 +138,7 @@ def test_load_without_shards_fails(make_worker):
 
 
 @pytest.mark.parametrize(
-    ("part", "method"), [("chunks", "load"), ("copier", "copy_blocks_from_host")]
+    ("part", "method"), [("transfers", "load"), ("copier", "copy_blocks_from_host")]
 )
 def test_exception_fails_the_load(make_worker, part, method):
     worker = make_worker(threads=2, rows=2)
@@ -153,7 +155,7 @@ def pass_time(monkeypatch):
 
 def test_each_source_is_charged_its_own_time(make_worker, pass_time):
     worker = make_worker(threads=1, rows=16)
-    call_before(worker.chunks, "load", lambda batch: pass_time(int(batch[0][0].prefix)))
+    call_before(worker.transfers, "load", lambda batch: pass_time(batch[0].chunk[0]))
     assert worker.load([1, 7, 2], "ab").result()
     assert worker.pipeline.take_samples() == [("a", 2, 1), ("b", 1, 7)]
 
@@ -161,7 +163,7 @@ def test_each_source_is_charged_its_own_time(make_worker, pass_time):
 def test_concurrent_fetches_share_their_time(make_worker, pass_time):
     worker = make_worker(threads=2, rows=16)
     together = Barrier(2, lambda: pass_time(8))
-    call_before(worker.chunks, "load", lambda _: together.wait(WAIT_S))
+    call_before(worker.transfers, "load", lambda _: together.wait(WAIT_S))
     assert all(result.result() for result in [worker.load([0]), worker.load([1])])
     assert worker.pipeline.take_samples() == 2 * [("a", 1, 4)]
 
@@ -169,7 +171,7 @@ def test_concurrent_fetches_share_their_time(make_worker, pass_time):
 def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
     worker = make_worker(threads=1, rows=2)
     assert not worker.load([STORED]).result()
-    call_before(worker.chunks, "load", lambda _: pass_time(60))
+    call_before(worker.transfers, "load", lambda _: pass_time(60))
     assert not worker.load([STORED, 0, 1]).result()
     assert not worker.load([0]).result(), "loads fail at once after a timeout"
     assert worker.pipeline.take_samples() == [("a", 3, 180)]
@@ -178,33 +180,10 @@ def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
 def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
     worker = make_worker(threads=1, rows=2)
     queued = Event()
-    worker.chunks.submit_load(queued.wait)
-    call_before(worker.chunks, "load", lambda _: pass_time(60))
-    worker.pipeline.start_probe(list_shards([0, STORED]))
-    worker.pipeline.start_probe(list_shards([2], "b"))
+    worker.transfers.load_threads.submit(queued.wait)
+    call_before(worker.transfers, "load", lambda _: pass_time(60))
+    worker.pipeline.start_probe(TEMPLATE, list_shards([0, STORED]))
+    worker.pipeline.start_probe(TEMPLATE, list_shards([2], "b"))
     queued.set()
     assert wait_until(worker.pipeline.take_samples, "the probe ends") == [("a", 2, 120)]
     assert (worker.load([1]).result(), worker.list_loaded_blocks()) == (True, [1])
-
-
-def test_busy_gil_leaves_a_load_one_thread_until_it_is_free(make_worker, pass_time, monkeypatch):
-    worker = make_worker(threads=4, rows=5)
-    fetchers = set()
-    together = Barrier(4)
-    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: True)
-    assert worker.load(range(STORED)).result()
-    call_before(worker.pipeline, "_fetch", lambda load: fetchers.add(load.fetchers))
-    assert worker.load(range(STORED)).result()
-    assert fetchers == {1}
-    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: False)
-    assert worker.load(range(STORED)).result()
-    call_before(worker.chunks, "load", lambda _: together.wait(WAIT_S))
-    assert worker.load(range(4)).result()
-
-
-def test_large_or_slow_shards_keep_all_threads(monkeypatch):
-    monkeypatch.setattr(gil_limit, "is_gil_busy", lambda: True)
-    for mib, shard_s, threads in (4, 0.002, 3), (32, 0.002, 4), (4, 0.1, 4):
-        limit = gil_limit.ThreadLimit(4, mib << 20)
-        limit.record_batch(shard_s)
-        assert limit.threads == threads

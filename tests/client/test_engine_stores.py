@@ -12,17 +12,16 @@ import torch
 
 from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.jobs import Job
-from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.paged import CpuCopier, Piece, TransferWindow
-from pinfold.engines.stores import Offer, StorePipeline
+from pinfold.engines.jobs import Job, Shard
+from pinfold.engines.paged import CpuCopier, Piece
+from pinfold.engines.stores import StorePipeline
 from tests.support.engine_cluster import make_engines_connect_to_cache
+from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
 from tests.support.processes import wait_until
 
 SIZE = 4_096
 BLOCKS = 8
 WAIT_S = 60
-TEMPLATE = KeyTemplate("t", ("m", "r"), "", "", 1)
 
 
 class GatedCopier(CpuCopier):
@@ -55,16 +54,17 @@ class Worker:
         self.layer = torch.arange(1, BLOCKS + 1, dtype=torch.int8)[:, None].repeat(1, SIZE)
         self.chunks = Chunks("the-endpoint")
         self.copier = GatedCopier(self.layer)
-        self.window = TransferWindow(BLOCKS, SIZE, pinned=False)
-        self.pipeline = StorePipeline(self.chunks, self.window, self.copier, BLOCKS, 600_000)
+        self.transfers = make_transfers_in_threads(4, BLOCKS, SIZE)
+        self.window = self.transfers.store_window
+        self.pipeline = StorePipeline(self.transfers, self.copier, BLOCKS, 600_000)
         self.engine_thread = ThreadPoolExecutor(1)
         self.jobs = []
 
     def store(self, blocks, *, is_answered=True):
         job = Job("request", False, None)
         self.jobs.append(job)
-        offers = [Offer(bytes([n]), 0, Piece(0, 0, [n])) for n in blocks]
-        self.pipeline.start(job, TEMPLATE, offers, {})
+        shards = [Shard(bytes([n]), 0, Piece(0, 0, [n])) for n in blocks]
+        self.pipeline.start(job, TEMPLATE, shards)
         if is_answered:
             self.pipeline.skip_cached(job, {})
         return job
@@ -95,6 +95,7 @@ class Worker:
     def close(self):
         self.engine_thread.shutdown()
         self.pipeline.close()
+        self.transfers.close()
         self.chunks.close()
         assert len(self.window._free) == self.window.rows
 
@@ -117,7 +118,7 @@ def test_wanted_blocks_are_copied_first_while_the_device_is_busy(worker):
     step.result(WAIT_S)
     assert worker.copier.started[:3] == [0, 5, 7]
     assert worker.finish() == list(range(8))
-    assert "dropped" not in worker.chunks.take_counts()
+    assert "dropped" not in worker.transfers.take_counts()
 
 
 def test_only_reused_blocks_are_dropped_once_the_device_is_idle(worker):
@@ -126,7 +127,7 @@ def test_only_reused_blocks_are_dropped_once_the_device_is_idle(worker):
     worker.copier.device_idle.set()
     worker.reuse(job, {2, 3}).result(WAIT_S)
     assert worker.finish() == [0, 1, 4, 5, 6, 7]
-    assert worker.chunks.take_counts()["dropped"] == 2
+    assert worker.transfers.take_counts()["dropped"] == 2
     assert not job.steps[0].result()
 
 
@@ -135,7 +136,7 @@ def test_step_waits_for_the_copy_of_a_block_that_it_reuses(worker):
     worker.await_copy_of(0)
     worker.copier.device_idle.set()
     step = worker.reuse(job, None)
-    wait_until(lambda: worker.chunks.take_counts()["dropped"] == 7, "the others are dropped")
+    wait_until(lambda: worker.transfers.take_counts()["dropped"] == 7, "the others are dropped")
     assert not step.done()
     assert worker.finish() == [0]
 
@@ -148,7 +149,7 @@ def test_store_that_awaits_its_lookup_copies_only_wanted_blocks(worker):
     assert worker.copier.started == [4, 1]
     worker.pipeline.skip_cached(waiting, {bytes([2]): [0]})
     assert worker.finish() == [0, 1, 3, 4]
-    assert worker.chunks.take_counts()["existed"] == 1
+    assert worker.transfers.take_counts()["existed"] == 1
 
 
 def test_failed_copy_ends_only_its_own_store(worker):

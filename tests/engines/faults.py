@@ -1,14 +1,34 @@
 """Faults that tests inject into an engine's workers, as vLLM's `worker_extension_cls`."""
 
+import gc
 import os
+import pickle
+import signal
 from collections import Counter
 
 from pinfold.engines import loads
-from pinfold.engines.chunks import Chunks
 from pinfold.engines.paged import CpuCopier
+from pinfold.engines.transfers import Transfers
 
-LOAD = Chunks.load
+LOAD = Transfers.load
 SKIPPED_S = []
+
+
+class SignallingChannel:
+    def __init__(self, channel, process, work, number):
+        self._channel = channel
+        self._process = process
+        self._is_for_loads = work == "load"
+        self._number = number
+
+    def sendall(self, request):
+        """The process is suspended meanwhile, so that it cannot have answered at the signal."""
+        if pickle.loads(request).is_load != self._is_for_loads:  # noqa: S301
+            self._channel.sendall(request)
+            return
+        self._process.send_signal(signal.SIGSTOP)
+        self._channel.sendall(request)
+        self._process.send_signal(self._number)
 
 
 class WorkerFaults:
@@ -16,7 +36,7 @@ class WorkerFaults:
 
     def fail_loads(self, rank):
         if self.rank == rank:
-            Chunks.load = lambda self, chunks, timeout_ms=0: [False for _ in chunks]
+            Transfers.load = lambda *_: False
 
     def set_fetch_time(self, seconds, rank):
         """Stop the loads' clock, except that each fetch of one rank advances it."""
@@ -25,8 +45,24 @@ class WorkerFaults:
             SKIPPED_S.append(seconds * (self.rank == rank))
             return LOAD(*args)
 
-        Chunks.load = load
+        Transfers.load = load
         loads.monotonic = lambda: sum(SKIPPED_S)
+
+    def signal_transfer_process(self, work, number, rank):
+        """Send it a signal once it has the next batch to "load" or "store". Return its ID."""
+        from pinfold.engines.transfer_process import _Child
+
+        [child] = [
+            each
+            for each in gc.get_objects()
+            if isinstance(each, _Child) and not each.is_reaped.is_set()
+        ]
+        if self.rank != rank:
+            return child.process.pid
+        channels = [child._channels.get() for _ in child._sockets[1:]]
+        for channel, reader in channels:
+            child._channels.put((SignallingChannel(channel, child.process, work, number), reader))
+        return child.process.pid
 
     def drop_stores_after(self, count):
         """Drop each store after `count` chunks, as a step that needs its blocks does."""

@@ -6,6 +6,7 @@ The workers are forked from that process, so they inherit them.
 import sys
 import time
 from abc import abstractmethod, update_abstractmethods
+from contextlib import suppress
 from importlib import import_module
 from threading import Lock
 from unittest.mock import Mock, patch
@@ -16,6 +17,10 @@ def use_tcp(_):
     from pinfold.transport.zmq import ClientWire
 
     ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None
+    with suppress(ImportError):  # the adapters of earlier releases have no transfer process
+        module = import_module("pinfold.engines.transfer_process")
+        flag, program = module.PROGRAM
+        module.PROGRAM = flag, f"from {__name__} import use_tcp; use_tcp(None); {program}"
 
 
 def use_adapters_of(tree, _):
@@ -35,7 +40,7 @@ def skip_last_layer_in_loads(_):
 
     def upload_and_erase(pipeline, load, batch, rows):
         upload(pipeline, load, batch, rows)
-        for _, piece in batch:
+        for piece in [shard.piece for shard in batch]:
             pipeline._copier._groups[piece.group][-1][piece.block_ids] = 0
 
     LoadPipeline._upload = upload_and_erase
@@ -166,14 +171,14 @@ def ignore_probes(_):
 
 def limit_load_rate(_, chunk_s):
     """Load as through one link that takes this long for each chunk."""
-    from pinfold.engines.chunks import Chunks
+    from pinfold.engines.transfers import Transfers
 
-    load = Chunks.load
+    load = Transfers.load
     link = Lock()
 
-    def wait_and_load(chunks, targets, timeout_ms):
+    def wait_and_load(transfers, shards, *args):
         with link:
-            time.sleep(chunk_s * len(targets))
-        return load(chunks, targets, timeout_ms)
+            time.sleep(chunk_s * len(shards))
+        return load(transfers, shards, *args)
 
-    Chunks.load = wait_and_load
+    Transfers.load = wait_and_load

@@ -33,6 +33,7 @@ VLLM = [
     "test_vllm_settings.py",
     "test_vllm_shards.py",
     "test_vllm_tier.py",
+    "test_vllm_transfer_process.py",
     "test_vllm_weights.py",
     "test_vllm_workers.py",
 ]

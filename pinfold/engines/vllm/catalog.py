@@ -17,6 +17,7 @@ from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.engines.lookups import KeyTemplate, Lookup, SharedAnswers
+from pinfold.engines.transfers import Transfers
 from pinfold.engines.vllm.guards import find_connector_args_on_call_stack
 from pinfold.engines.vllm.model import (
     build_engine_identity,
@@ -72,19 +73,22 @@ class Options:
     handoff_wait: str = "2s"
     shards: int | None = None
     recompute_slow_loads: bool = True
+    transfer_process: bool = True
 
-    def connect(self, path: str) -> Chunks:
-        return Chunks(
-            self.endpoint,
-            tier=self.tier,
-            keep=self.keep,
-            timeout="10s" if self.timeout is None else self.timeout,
-            threads=self.threads,
-            label=self.model or path,
-            log=log,
-            cell=self.cell,
-            health=_get_process_wide_outage_log(str(self.endpoint)),
-        )
+    def describe_connection(self, path: str) -> dict[str, Any]:
+        """Return the options of `Chunks`, as plain data."""
+        return {
+            "endpoint": self.endpoint,
+            "tier": self.tier,
+            "keep": self.keep,
+            "timeout": "10s" if self.timeout is None else self.timeout,
+            "threads": self.threads,
+            "label": self.model or path,
+            "cell": self.cell,
+        }
+
+    def get_health(self) -> Health:
+        return _get_process_wide_outage_log(str(self.endpoint))
 
 
 @cache
@@ -175,7 +179,7 @@ class Catalog:
             revision=options.revision,
             revision_file=options.revision_file,
         )
-        self._chunks = options.connect(path)
+        self._chunks = Chunks(**options.describe_connection(path), health=options.get_health())
         self._chunks.log_data_path(log)
         self._answers = SharedAnswers(self._chunks, self._list_shards)
         self._prompts: dict[str, Prompt] = {}
@@ -311,7 +315,7 @@ class Catalog:
         return stats
 
 
-def take_transfer_stats_as_vllm_metrics(chunks: Chunks) -> OffloadingConnectorStats:
+def take_transfer_stats_as_vllm_metrics(chunks: Chunks | Transfers) -> OffloadingConnectorStats:
     stats = OffloadingConnectorStats()
     for outcome, count in chunks.take_counts().items():
         stats.increase_counter(METRIC, count, (outcome,))

@@ -23,6 +23,8 @@ from pinfold.engines.vllm.shards import check_engine_can_be_sharded
 
 OPTIONS: Final = tuple(fields_dict(Options))
 """pinfold's entries of `kv_connector_extra_config`. All others are vLLM's."""
+SWITCHES: Final = ("recompute_slow_loads", "transfer_process")
+"""The options that are true or false. They do not apply to the staging pool."""
 POOL_OPTIONS: Final = (
     "secondary_tiers",
     "spec_name",
@@ -56,10 +58,9 @@ def make_config_with_offloading_spec(vllm_config: Any) -> Any:
             'pinfold: kv_connector_extra_config needs an endpoint, such as {"endpoint": '
             '"tcp://HOST:7400"}'
         )
-    if not isinstance(value := options.get("recompute_slow_loads", True), bool):
-        raise TypeError(
-            f"pinfold: the option recompute_slow_loads must be true or false, not {value!r}"
-        )
+    for name in SWITCHES:
+        if not isinstance(value := options.get(name, True), bool):
+            raise TypeError(f"pinfold: the option {name} must be true or false, not {value!r}")
     parallel = vllm_config.parallel_config
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         raise ValueError(
@@ -76,8 +77,8 @@ def make_config_with_offloading_spec(vllm_config: Any) -> Any:
         extra["pinfold"] = Options(**options), vllm_config
     else:
         tier = {"type": "PinfoldTier", "module_path": __package__, "vllm_config": vllm_config}
-        options.pop("shards", None)
-        options.pop("recompute_slow_loads", None)
+        for name in ("shards", *SWITCHES):
+            options.pop(name, None)
         tier |= {"enable_kv_events": True} | options
         extra["secondary_tiers"] = [*extra.get("secondary_tiers", []), tier]
         defaults["spec_name"] = "TieringOffloadingSpec"

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
-from typing import Any, Final
+from typing import Any
 
-from attrs import define, field, fields_dict
+from attrs import define, field
 
-from pinfold.core.answers import Route
+from pinfold.engines.batches import PackedRoute
 from pinfold.engines.lookups import CachedShards, KeyTemplate
 from pinfold.engines.paged import Piece
 
 LateAnswers = dict[int, CachedShards | None]
 """The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""
-PackedRoutes = list[tuple[Any, ...]]
-"""Routes as tuples, which vLLM sends to its workers in much less time than objects."""
-_list_route_fields: Final = attrgetter(*fields_dict(Route))
 
 
 @define
@@ -32,8 +28,8 @@ class Transfer:
     """The device blocks of each chunk."""
     sources: dict[bytes, str] = field(factory=dict)
     """For a load, where the lookup found each chunk."""
-    routes: dict[int, PackedRoutes] = field(factory=dict)
-    """For a load, the packed routes of each shard. A worker unpacks only its own."""
+    routes: dict[tuple[bytes, int], PackedRoute] = field(factory=dict)
+    """For a load, the route of each shard, by chunk and number."""
     cached: CachedShards = field(factory=dict)
     """For a store, the shards to skip."""
     late_answer: int = 0
@@ -56,11 +52,3 @@ class Transfer:
                 self.pieces.append(Piece(group, first, ids[start : start + taken]))
                 start += taken
                 first = 0
-
-
-def pack_route(route: Route) -> tuple[Any, ...]:
-    return tuple(_list_route_fields(route))
-
-
-def unpack_routes(packed: PackedRoutes) -> list[Route]:
-    return [Route(*values) for values in packed]

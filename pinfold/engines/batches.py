@@ -1,0 +1,112 @@
+"""Moves batches of shards between a worker's windows and the cluster.
+
+This runs in the transfer process, so it must not import torch. Its messages are plain data, which
+the worker builds and reads with little of its GIL.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from attrs import fields_dict
+
+from pinfold.core.answers import Route
+from pinfold.core.client.calls import Failed
+from pinfold.engines.chunks import LOG, Chunks
+from pinfold.engines.health import Health
+from pinfold.engines.lookups import KeyTemplate
+from pinfold.loops.client.loop import CallFailed
+
+PackedRoute = tuple[Any, ...]
+"""A route as a tuple, which takes much less time to send to another process than an object."""
+Row = tuple[bytes, int, slice, PackedRoute | None, bytes | None]
+"""A shard's chunk and number, its bytes in the window, its route, and its chunk's predecessor."""
+_list_route_fields: Final = attrgetter(*fields_dict(Route))
+
+
+def pack_route(route: Route) -> PackedRoute:
+    return tuple(_list_route_fields(route))
+
+
+class Batch(NamedTuple):
+    is_load: bool
+    template: KeyTemplate
+    rows: Sequence[Row]
+    timeout_ms: int = 0
+
+
+class Reply(NamedTuple):
+    """The result of a batch, and what has happened on the connection since the last reply."""
+
+    is_complete: bool
+    counts: Counter[str]
+    times_us: Counter[str]
+    results: list[list[Failed | None]]
+    """The arguments for `Health.note`, with None for a success."""
+
+
+class _RecordedHealth(Health):
+    """Leaves the warnings to the worker, whose scheduler may already have logged them."""
+
+    def __init__(self) -> None:
+        super().__init__("", LOG)
+        self.results = deque[list[Failed | None]]()
+
+    def note(self, results: Sequence[object]) -> None:
+        self.results.append(
+            [each.as_result() if isinstance(each, CallFailed) else None for each in results]
+        )
+
+
+def take_all(queue: deque[Any]) -> list[Any]:
+    """Empty a queue that other threads also fill and empty."""
+    taken = []
+    with suppress(IndexError):
+        while True:
+            taken.append(queue.popleft())
+    return taken
+
+
+class BatchMover:
+    """A connection with the options of `Chunks`, and the memory of the two windows."""
+
+    def __init__(
+        self, options: Mapping[str, Any], load_memory: memoryview, store_memory: memoryview
+    ) -> None:
+        self._health = _RecordedHealth()
+        self._chunks = Chunks(**options, health=self._health)
+        self._load_memory = load_memory
+        self._store_memory = store_memory
+
+    def move(self, batch: Batch) -> Reply:
+        """Load or store a batch. Its rows are not accessed afterwards."""
+        results = self._load(batch) if batch.is_load else self._store(batch)
+        counts = self._chunks.take_counts()
+        times_us = self._chunks.take_times_us()
+        return Reply(all(results), counts, times_us, take_all(self._health.results))
+
+    def _load(self, batch: Batch) -> list[bool]:
+        targets = []
+        routes = []
+        for chunk, number, place, route, _ in batch.rows:
+            targets.append((batch.template.make_key(chunk, number), [self._load_memory[place]]))
+            if route is not None:
+                routes.append(Route(*route))
+        self._chunks.add_routes(routes)
+        return self._chunks.load(targets, batch.timeout_ms)
+
+    def _store(self, batch: Batch) -> list[bool]:
+        sources = []
+        for chunk, number, place, _, parent in batch.rows:
+            key = batch.template.make_key(chunk, number)
+            if parent is not None:
+                self._chunks.link([batch.template.make_key(parent, number), key])
+            sources.append((key, [self._store_memory[place]]))
+        return self._chunks.store(sources)
+
+    def close(self) -> None:
+        self._chunks.close()

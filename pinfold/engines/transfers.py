@@ -1,0 +1,116 @@
+"""A worker's one connection to the cluster, which moves shards to and from its two windows."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from threading import Lock
+from typing import Any, Final
+
+from pinfold.engines.batches import Batch, BatchMover, Row
+from pinfold.engines.chunks import shorten_switch_interval
+from pinfold.engines.health import Health
+from pinfold.engines.jobs import Shard
+from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.paged import TransferWindow
+from pinfold.engines.transfer_process import TransferProcess
+from pinfold.loops.client.loop import CallFailed
+
+LOAD_TIMEOUT_MS: Final = 2_000
+"""The timeout for one batch, unless the option `timeout` is set."""
+
+
+class Transfers:
+    """Moves batches in a transfer process, or without `uses_process` in the calling threads.
+
+    `options` are those of `Chunks`. `chunk_bytes` has the size of a shard for each `Piece.group`.
+    `load` and `store` block, so call them in `load_threads` and `store_threads`. Once they have
+    returned or raised, nothing accesses their rows.
+    """
+
+    def __init__(
+        self,
+        options: Mapping[str, Any],
+        windows: tuple[TransferWindow, TransferWindow],
+        chunk_bytes: Sequence[int],
+        *,
+        timeout_ms: int,
+        uses_process: bool,
+        health: Health,
+        log: logging.Logger,
+    ) -> None:
+        shorten_switch_interval()
+        self.load_window, self.store_window = windows
+        self.threads: int = options["threads"]
+        self.load_timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
+        self.load_threads = ThreadPoolExecutor(self.threads, "pinfold-load")
+        self.store_threads = ThreadPoolExecutor(self.threads, "pinfold-store")
+        self._chunk_bytes = chunk_bytes
+        self._health = health
+        self._lock = Lock()  # guards the counters
+        self._counts = Counter[str]()
+        self._times_us = Counter[str]()
+        use_threads = partial(BatchMover, options, *(window.memory for window in windows))
+        self._mover: TransferProcess | BatchMover
+        if uses_process:
+            descriptors = [window.descriptor for window in windows]
+            timeout_s = self.load_timeout_ms / 1_000
+            self._mover = TransferProcess(
+                options, descriptors, 2 * self.threads, timeout_s, use_threads, log
+            )
+        else:
+            self._mover = use_threads()
+
+    def load(self, shards: Sequence[Shard], rows: Sequence[Any], template: KeyTemplate) -> bool:
+        """Load each shard into its row, and return whether all were verified."""
+        places = self._describe_rows(self.load_window, shards, rows)
+        return self._move(Batch(True, template, places, self.load_timeout_ms))
+
+    def store(self, shards: Sequence[Shard], rows: Sequence[Any], template: KeyTemplate) -> bool:
+        """Store each row as its shard, and return whether all are in the cache now."""
+        places = self._describe_rows(self.store_window, shards, rows)
+        return self._move(Batch(False, template, places))
+
+    def _describe_rows(
+        self, window: TransferWindow, shards: Sequence[Shard], rows: Sequence[Any]
+    ) -> list[Row]:
+        described = []
+        for shard, row in zip(shards, rows, strict=True):
+            start = window.locate(row)
+            place = slice(start, start + self._chunk_bytes[shard.piece.group])
+            described.append((shard.chunk, shard.number, place, shard.route, shard.parent))
+        return described
+
+    def _move(self, batch: Batch) -> bool:
+        if (reply := self._mover.move(batch)) is None:
+            self.count_outcomes(["lost"] * len(batch.rows))
+            return False
+        with self._lock:
+            self._counts.update(reply.counts)
+            self._times_us.update(reply.times_us)
+        for results in reply.results:
+            self._health.note([failed and CallFailed(failed) for failed in results])
+        return reply.is_complete
+
+    def count_outcomes(self, outcomes: Iterable[str]) -> None:
+        with self._lock:
+            self._counts.update(outcomes)
+
+    def take_counts(self) -> Counter[str]:
+        with self._lock:
+            counts, self._counts = self._counts, Counter()
+        return counts
+
+    def take_times_us(self) -> Counter[str]:
+        with self._lock:
+            times_us, self._times_us = self._times_us, Counter()
+        return times_us
+
+    def close(self) -> None:
+        """Wait for the batches in flight, and disconnect."""
+        self.load_threads.shutdown(cancel_futures=True)
+        self.store_threads.shutdown(cancel_futures=True)
+        self._mover.close()

@@ -1,0 +1,21 @@
+"""A worker's windows and its connection, for tests of the pipelines. Needs torch."""
+
+from pinfold.engines.chunks import LOG
+from pinfold.engines.health import Health
+from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.paged import TransferWindow
+from pinfold.engines.transfers import Transfers
+
+TEMPLATE = KeyTemplate("t", ("m", "r"), "", "", 1)
+
+
+def make_transfers_in_threads(threads, rows, row_bytes):
+    return Transfers(
+        {"endpoint": "the-endpoint", "threads": threads},
+        [TransferWindow(rows, row_bytes, pinned=False) for _ in range(2)],
+        [row_bytes],
+        timeout_ms=60_000,
+        uses_process=False,
+        health=Health("the-endpoint", LOG),
+        log=LOG,
+    )
