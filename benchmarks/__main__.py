@@ -10,6 +10,7 @@ growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,0
 
 These run only if named:
 
+busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 cells           directory CPU of two cells against one
@@ -38,6 +39,7 @@ from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_
 DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
+    "busy_engine",
     "containers",
     "usable_hits",
     "cells",

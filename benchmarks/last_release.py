@@ -1,4 +1,4 @@
-"""The engines and servers of a release, as a baseline for `full_cache` and `loads`."""
+"""The engines and servers of a release, as a baseline for the benchmarks."""
 
 from __future__ import annotations
 
@@ -51,10 +51,14 @@ def _extract_release(version: str) -> TemporaryDirectory[str]:
     return tree
 
 
+def find_released_tree(version: str) -> str:
+    return os.path.realpath(_extract_release(version).name)
+
+
 @contextmanager
 def start_released_servers(version: str, capacity: int) -> Iterator[Servers]:
     """Like `start_servers` without access keys, with the code of a release."""
-    tree = os.path.realpath(_extract_release(version).name)
+    tree = find_released_tree(version)
     with subprocess.Popen(
         [sys.executable, "-c", _SERVERS_PROGRAM, str(capacity)],
         cwd=tree,
@@ -69,7 +73,7 @@ def start_released_servers(version: str, capacity: int) -> Iterator[Servers]:
 def measure_released_mixes(
     system: str, workload: Workload, percents: Sequence[int], seconds: float
 ) -> list[Measurement]:
-    tree = os.path.realpath(_extract_release(VERSION).name)
+    tree = find_released_tree(VERSION)
     request = [system, [workload.size, workload.capacity, workload.run], percents, seconds]
     command = [sys.executable, "-c", _PROGRAM, json.dumps(request)]
     output = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": tree})

@@ -1,6 +1,6 @@
 """The speed of vLLM's loads, on a CPU, in a site that `pinfold site` configures for one tenant.
 
-    build/engines/bin/python -m benchmarks.vllm_loads [same_host] [gil] [encrypted] [recompute]
+    build/engines/bin/python -m benchmarks.vllm_loads [same_host] [encrypted] [recompute]
 
 `make engines` builds the environment. Exits with 1 if a result misses its limit.
 """
@@ -12,13 +12,11 @@ import os
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import mean, median
 from tempfile import TemporaryDirectory
-from threading import Event
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -26,9 +24,11 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
+from benchmarks.busy_engine_probe import HIDE_UNIX_SOCKETS
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.measure import log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
+from pinfold.engines import transfer_process
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.paged import Piece
 from pinfold.engines.vllm.catalog import Options
@@ -67,7 +67,7 @@ def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: 
     submit(0, transfer, transfer)
     for step in worker._jobs[0].steps:
         if not step.result():
-            raise RuntimeError(f"a transfer failed: {worker._chunks.take_counts()}")
+            raise RuntimeError(f"a transfer failed: {worker._transfers.take_counts()}")
     worker.get_finished()
 
 
@@ -143,56 +143,16 @@ def compare_rates(ours: Callable[[], None], reference: Callable[[], None]) -> fl
     return median(a / b for a, b in rounds)
 
 
-def run_beside_busy_thread(work: Callable[[], Any]) -> tuple[Any, float]:
-    """Return the result of `work`, and the loops per second of a Python thread meanwhile."""
-    done = Event()
-
-    def spin() -> float:
-        started_s = time.perf_counter()
-        loops = 0
-        # Python 3.11 optimizes a `while <condition>` loop only from its function's eighth call on.
-        while True:
-            if done.is_set():
-                return loops / (time.perf_counter() - started_s)
-            loops += 1
-
-    with ThreadPoolExecutor(1) as thread:
-        speed = thread.submit(spin)
-        try:
-            result = work()
-        finally:
-            done.set()
-    return result, speed.result()
-
-
 def measure_same_host() -> Iterator[Result]:
     with store_request(32 << 20) as load:
         ratio = compare_rates(load, make_copy_and_hash(32 << 20))
     yield Result("Same-host load of 32 MiB chunks / one core's copy and hash", ratio, 1.1)
 
 
-def measure_gil() -> Iterator[Result]:
-    kept = []
-    ratios = []
-    copy_and_hash = make_copy_and_hash(4 << 20)
-    with store_request(4 << 20) as load:
-        for _ in range(ROUNDS):
-            _, alone = run_beside_busy_thread(partial(time.sleep, ROUND_S))
-            rate, beside = run_beside_busy_thread(partial(measure_gb_per_s, load))
-            kept.append(beside / alone)
-            ratios.append(rate / measure_gb_per_s(copy_and_hash))
-            log_progress(
-                f"{rate:.2f} GB/s ({ratios[-1]:.2f}); the busy thread keeps {kept[-1]:.0%}"
-            )
-    yield Result("Speed of a busy thread during a load of 4 MiB shards / alone", median(kept), 0.8)
-    yield Result("That load / one core's copy and hash", median(ratios), 0.3)
-
-
 def measure_encrypted() -> Iterator[Result]:
-    # Another host cannot reach the Unix socket.
-    choose_sockets = "pinfold.transport.resolver.Resolver.choose_direct_sockets"
+    flag, program = transfer_process.PROGRAM
     with (
-        patch(choose_sockets, lambda *given: ("", given[-1])),
+        patch.object(transfer_process, "PROGRAM", (flag, f"{HIDE_UNIX_SOCKETS}; {program}")),
         store_request(16 << 20) as encrypted,
         store_request(16 << 20, "--set=keys.plain=true") as plain,
     ):
@@ -241,7 +201,6 @@ def measure_recompute() -> Iterator[Result]:
 
 SECTIONS = {
     "same_host": measure_same_host,
-    "gil": measure_gil,
     "encrypted": measure_encrypted,
     "recompute": measure_recompute,
 }

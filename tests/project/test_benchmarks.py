@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import engine_load, full_cache, growth, loads, peers, show, ssd_rate
+from benchmarks import busy_engine, engine_load, full_cache, growth, loads, peers, show, ssd_rate
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
@@ -129,6 +129,14 @@ def test_loads_benchmark_fails_beyond_its_bounds(mib, rate, cpu, failures) -> No
         loads.RELEASED_TCP: [loads.Round(900, 100)],
     }
     assert len(loads.list_failures(results, engine_load.TCP, mib << 20)) == failures
+
+
+@pytest.mark.parametrize(
+    "miss", [{}, {"busy_gain": 1.3}, {"idle_gain": 0.8}, {"load_share": 0.7}, {"store_share": 0.7}]
+)
+def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
+    result = busy_engine.Result(1, 1.4, 1, 0.9, 0.8, 0.8)._replace(**miss)
+    assert len(busy_engine.list_failures(engine_load.TCP, result)) == len(miss)
 
 
 @pytest.mark.processes

@@ -1,0 +1,143 @@
+"""A vLLM worker's transfers beside a Python thread that is always busy, against release 0.6.
+
+That release ran its transfers in the engine's own process. `busy_engine_probe.py` has both sides.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.engine_load import HOST_KEYS, TCP, TCP_KEYS
+from benchmarks.last_release import find_released_tree
+from benchmarks.loads import choose_total_bytes
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.peers import ROOT, NotInstalledError
+
+RELEASE = "0.6"
+PATHS = {HOST_KEYS: "Same host", TCP: "Plain TCP", TCP_KEYS: "Encrypted"}
+BUSY_GAINS_MIN = {HOST_KEYS: 1.7, TCP: 1.4}
+IDLE_GAIN_MIN = 0.9
+GIL_SHARE_MIN = 0.8
+
+
+class Sample(NamedTuple):
+    gb_per_s: float
+    gil_share: float
+
+
+class Result(NamedTuple):
+    """The medians for one path."""
+
+    busy_gb_per_s: float
+    busy_gain: float
+    idle_gb_per_s: float
+    idle_gain: float
+    load_share: float
+    store_share: float
+
+
+@contextmanager
+def start_probe(tree: str, path: str, total_bytes: int) -> Iterator[Callable[[str], Sample]]:
+    program = Path(__file__).with_name("busy_engine_probe.py")
+    with subprocess.Popen(
+        [sys.executable, "-P", program, path, str(total_bytes)],
+        cwd=tree,
+        env=os.environ | {"PYTHONPATH": tree, "OMP_NUM_THREADS": "1"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+
+        def measure(command: str) -> Sample:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            print(command, file=process.stdin, flush=True)
+            return Sample(*json.loads(process.stdout.readline()))
+
+        measure("load idle")  # a warm-up
+        yield measure
+
+
+def _compare_loads(
+    ours: Callable[[str], Sample], released: Callable[[str], Sample], state: str, rounds: int
+) -> tuple[Sample, float]:
+    """Return our medians, and that of our rate relative to the release's in the same round."""
+    samples = []
+    gains = []
+    for number in range(rounds):
+        order = (released, ours) if number % 2 else (ours, released)
+        measured = {side: side(f"load {state}") for side in order}
+        samples.append(measured[ours])
+        gains.append(measured[ours].gb_per_s / measured[released].gb_per_s)
+    return Sample(*map(median, zip(*samples, strict=True))), median(gains)
+
+
+def measure_path(path: str, rounds: int) -> Result:
+    total_bytes = choose_total_bytes()
+    with (
+        start_probe(str(ROOT), path, total_bytes) as ours,
+        start_probe(find_released_tree(RELEASE), path, total_bytes) as released,
+    ):
+        busy, busy_gain = _compare_loads(ours, released, "busy", rounds)
+        idle, idle_gain = _compare_loads(ours, released, "idle", rounds)
+        store_share = median(ours("store busy").gil_share for _ in range(rounds))
+    return Result(busy.gb_per_s, busy_gain, idle.gb_per_s, idle_gain, busy.gil_share, store_share)
+
+
+def list_failures(path: str, result: Result) -> list[str]:
+    bounds = {
+        "the load rate beside a busy thread": (result.busy_gain, BUSY_GAINS_MIN.get(path, 0)),
+        "the load rate without one": (result.idle_gain, IDLE_GAIN_MIN),
+        "the share of the GIL during loads": (result.load_share, GIL_SHARE_MIN),
+        "the share of the GIL during stores": (result.store_share, GIL_SHARE_MIN),
+    }
+    return [
+        f"{PATHS[path]}: {name} is {value:.2f}, below {lowest}"
+        for name, (value, lowest) in bounds.items()
+        if value < lowest
+    ]
+
+
+def run(size: RunSize) -> SectionResult:
+    section = SectionResult(
+        "A worker moves prompts of 128 MiB in chunks of 4 MiB, without the device's copies. The "
+        f"busy thread holds the GIL while it sleeps. Medians of {size.rounds} interleaved rounds."
+    )
+    try:
+        if find_spec("torch") is None:
+            raise NotInstalledError("torch is missing: run `make torch`")
+        find_released_tree(RELEASE)
+    except NotInstalledError as error:
+        section.missing.append(str(error))
+        return section
+    columns = []
+    for path, name in PATHS.items():
+        log_progress(f"  {name}")
+        result = measure_path(path, size.rounds)
+        section.failures += list_failures(path, result) if size is FULL else []
+        columns.append(
+            (
+                f"{result.busy_gain:.2f} ({result.busy_gb_per_s:.2f})",
+                f"{result.idle_gain:.2f} ({result.idle_gb_per_s:.2f})",
+                f"{result.load_share:.0%}",
+                f"{result.store_share:.0%}",
+            )
+        )
+    names = (
+        f"Load beside a busy thread, relative to release {RELEASE} (GB/s)",
+        "Load without that thread",
+        "That thread's share of the GIL during loads",
+        "During stores",
+    )
+    rows = list(zip(names, *columns, strict=True))
+    section.tables.append(Table("Transfers beside a busy engine", ("Path", *PATHS.values()), rows))
+    return section
