@@ -149,10 +149,13 @@ class Scenario:
                     wait_s=60,
                 )
                 self._ask(llm, undisturbed)
+                edges = self._make_edge_prompts(llm.chunk_tokens())
+                for prompt in edges:
+                    self._ask(llm, prompt)
             with self._start_engine(cluster, second, extra, options) as llm:
                 answer = self._ask(llm, undisturbed)
                 chunk_tokens = llm.chunk_tokens()
-                for prompt in prompts:
+                for prompt in edges + prompts:
                     self._ask(llm, prompt)
                 self._run_batch(llm, cluster, cache, prompts)
         reusable = (len(undisturbed["tokens"]) - 1) // chunk_tokens * chunk_tokens
@@ -160,6 +163,13 @@ class Scenario:
             reusable -= chunk_tokens
         if variation.is_shared:
             assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
+
+    def _make_edge_prompts(self, chunk_tokens):
+        """A wrong recurrent state fades within a few tokens, so these end one token after a hit."""
+        count = 3 if self.variation.family == "recurrent" else 0
+        return [
+            {"tokens": make_prompt(f"{self.seed}/{n}", 2 * chunk_tokens + 1)} for n in range(count)
+        ]
 
     def _draw_prompt_length(self):
         return self._rng.choice([256, 512]) + self._rng.choice([-1, 0, 1, 31, 44, 88])

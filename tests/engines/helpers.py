@@ -107,7 +107,7 @@ def list_run_lengths(cache, **selection):
     return sorted(line.chunks for line in lines if line.state.name == "LOCAL")
 
 
-def make_model(folder, seed=7, family="Llama", **overrides):
+def make_model(folder, seed=7, family="Llama", recurrent_gain=1, **overrides):
     """Save a model with random weights, by default of two layers, and return its folder."""
     import torch
     import transformers
@@ -130,6 +130,9 @@ def make_model(folder, seed=7, family="Llama", **overrides):
     # With large tied embeddings, the model repeats its last token even if the KV is wrong.
     if family == "Gemma2":
         model.model.embed_tokens.weight.data *= 0.03
+    for name, weight in model.named_parameters():
+        if "conv1d" in name or "linear_attn.out_proj" in name:
+            weight.data *= recurrent_gain
     model.save_pretrained(folder)
     return folder
 

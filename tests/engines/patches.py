@@ -28,6 +28,10 @@ def use_adapters_of(tree, _):
     import_module("pinfold.engines").__path__[:] = [f"{tree}/pinfold/engines"]
 
 
+def break_transfer_process(_):
+    import_module("pinfold.engines.transfer_process").PROGRAM = "-c", "import missing_module"
+
+
 def import_from(folder, _):
     sys.path.append(str(folder))
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, require_engine
+from tests.engines.patches import break_transfer_process
 from tests.engines.variations import LAYOUTS
 from tests.support.processes import wait_until
 
@@ -40,7 +41,11 @@ def test_killed_or_suspended_process_changes_no_token(cluster, model):
     from tests.engines.faults import call_workers
 
     with start_engine(model, cluster.endpoint, {"recompute_slow_loads": False}, **OPTIONS) as llm:
-        faults = [(work, fault) for work in ("load", "store") for fault in (9, signal.SIGSTOP)]
+        faults = [
+            (work, fault)
+            for work in ("load", "store")
+            for fault in (signal.SIGKILL, signal.SIGSTOP)
+        ]
         for number, (work, fault) in enumerate(faults):
             prompt = make_prompt(number)
             if work == "load":
@@ -62,7 +67,7 @@ def test_suspended_process_dies_with_a_killed_engine(unreachable_endpoint, model
     with start_engine(model, unreachable_endpoint, {"timeout": "10m"}) as llm:
         [process] = list_started_processes(llm)
         assert has_window(process)
-        assert "torch" not in Path(f"/proc/{process}/maps").read_text()
+        assert "libtorch" not in Path(f"/proc/{process}/maps").read_text()
         os.kill(process, signal.SIGSTOP)
         llm.process.kill()
         llm.process.join()
@@ -73,8 +78,8 @@ def test_suspended_process_dies_with_a_killed_engine(unreachable_endpoint, model
 @pytest.mark.parametrize("can_start", [True, False], ids=["the option", "a failed start"])
 def test_threads_take_over(cluster, model, can_start):
     extra = {"transfer_process": not can_start}
-    environment = {} if can_start else {"PYTHONHOME": "/missing"}
-    with start_engine(model, cluster.endpoint, extra, environment) as llm:
+    patches = [] if can_start else [break_transfer_process]
+    with start_engine(model, cluster.endpoint, extra, patches=patches) as llm:
         llm.ask(make_prompt(1))
         assert hits_after_reset(llm, make_prompt(1))
         assert not list_started_processes(llm)

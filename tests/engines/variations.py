@@ -14,6 +14,7 @@ MODELS = {
     "recurrent": {"family": "Qwen3Next"},
 }
 MORE_MODELS = {
+    "recurrent with strong states": {"family": "Qwen3Next", "recurrent_gain": 5},
     "recurrent with MTP": MTP_SHAPE,
     "recurrent with one KV head": {"family": "Qwen3Next", "num_key_value_heads": 1},
 }
@@ -67,7 +68,7 @@ ANY_MODEL = (
 )
 DIFFERENCES = (
     ("text", "full", (Setting({"hf_overrides": {"rope_parameters": YARN}}), *ANY_MODEL)),
-    ("text", "recurrent", (STATE_LAYOUT,)),
+    ("text", "recurrent with strong states", (STATE_LAYOUT,)),
     ("eagle", "full", (Setting(draft={"num_speculative_tokens": 3}, is_neutral=True),)),
     ("text", "window", (Setting({"disable_hybrid_kv_cache_manager": True}), *ANY_MODEL[:2])),
     ("mtp", "recurrent with MTP", (Setting(draft={"num_speculative_tokens": 3}), STATE_LAYOUT)),
