@@ -213,7 +213,7 @@ class TransferProcess:
         with self._changed:
             current = self._changed.wait_for(lambda: self._current, self._timeout_s)
         if not isinstance(current, _Child):
-            return current and current.move(batch)
+            return None if current is None else current.move(batch)
         if (response := current.exchange(batch)) is None:
             return None
         for name, level, text in response.records:

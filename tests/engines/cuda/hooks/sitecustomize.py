@@ -89,6 +89,10 @@ def sample_constant_token(async_utils):
         computed = batch.num_computed_tokens_np[: batch.num_reqs] + batch.num_scheduled_tokens
         output.num_sampled_tokens_np[:] = computed >= batch.prefill_len_np[: batch.num_reqs]
         output.sampled_token_ids[:] = SAMPLED_TOKEN
+        if output.logprobs_tensors is not None:
+            output.logprobs_tensors.logprob_token_ids.fill_(SAMPLED_TOKEN)
+            output.logprobs_tensors.logprobs.zero_()
+            output.logprobs_tensors.selected_token_ranks.fill_(1)
 
     async_utils.AsyncOutput.__init__ = initialize_with_tokens
 
