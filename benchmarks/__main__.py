@@ -4,12 +4,13 @@
 
 full_cache      engines on a full cache, against Redis, Mooncake Store and the last release. For one
                 measurement, see `python -m benchmarks.full_cache --help`
-loads           loads alone, against Redis
+loads           loads alone, against Redis; a node's CPU time for them, against release 0.6
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 
 These run only if named:
 
+busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 cells           directory CPU of two cells against one
@@ -38,6 +39,7 @@ from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_
 DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
+    "busy_engine",
     "containers",
     "usable_hits",
     "cells",

@@ -29,7 +29,7 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, cast
 
 from attrs import define
 
@@ -103,16 +103,17 @@ class SlabEntry:
 class Slab:
     """The node's or a reader's mapping of a slab. `data` holds the bytes of all slots."""
 
-    def __init__(self, memory: mmap.mmap) -> None:
-        """Parse the header. Raises ValueError unless `memory` is a slab of this version."""
-        self.memory = memory  # keeps the mapping alive
+    def __init__(self, memory: mmap.mmap | memoryview) -> None:
+        """Parse the header. Raises ValueError unless `memory` maps a slab of this version."""
         view = memoryview(memory)
+        self.memory = cast(mmap.mmap, view.obj)
+        """The whole mapping. A reader's also has the padding that aligns the slab."""
         magic, self.slots, size, name = _HEADER.unpack_from(view)
         if magic != _MAGIC:
             raise ValueError(
                 "the shared memory layout is incompatible with this version of pinfold"
             )
-        memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
+        self.memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
         self.node = NodeName(name.decode())
         rows, index, data_offset = _compute_section_offsets(self.slots, size)
         self._rows = view[rows:index]
@@ -286,7 +287,7 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
 
     size = 1 << (2 * slots).bit_length()
     _, _, data_offset = _compute_section_offsets(slots, size)
-    descriptor = _create_memfd()
+    descriptor = create_memfd("pinfold")
     try:
         os.fchmod(descriptor, 0o600)
         os.ftruncate(descriptor, data_offset + slots * SLOT_BYTES)
@@ -299,15 +300,15 @@ def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
         os.close(descriptor)
 
 
-def _create_memfd() -> int:
+def create_memfd(name: str) -> int:
     """Create an anonymous in-memory file, and return its descriptor. Raises OSError.
 
     Python builds for very old systems, such as conda-forge's, lack `os.memfd_create` even if the
     running system supports it.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create("pinfold", _MEMFD_FLAGS)
-    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(b"pinfold", _MEMFD_FLAGS))
+        return os.memfd_create(name, _MEMFD_FLAGS)
+    descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MEMFD_FLAGS))
     if descriptor < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))

@@ -2,7 +2,8 @@
 
 A transfer can stall for as long as its peer likes, so eviction cannot wait for it. The tier instead
 recalls the loan before the slots get a new owner (USE-1). The rest of a read is then sent as
-zeros, which fail the reader's checksum.
+zeros, which fail the reader's checksum. A recall does not reach pages that the kernel already has
+by reference (`Channel.send_by_reference`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class Loan:
     def __exit__(self, *exception: object) -> None:
         with self._changed:
             self._users -= 1
-            self._changed.notify_all()
+            if self._is_recalled:  # only a recall waits
+                self._changed.notify_all()
 
     def recall(self) -> None:
         """End the loan, and wait for the accesses that have already begun."""

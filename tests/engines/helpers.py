@@ -47,6 +47,8 @@ and the page faults of a prefill differ between engines.
 """
 SLOW = pytest.mark.nightly
 """Marks tests that `make engines` runs but CI skips."""
+ALWAYS_LOAD = {"recompute_slow_loads": False, "timeout": "60s"}
+"""Connector options with which a hit is loaded however slow the host is."""
 IMAGES = {"skip_tokenizer_init": False, "skip_mm_profiling": True}
 """vLLM's options for the model of `make_image_model`."""
 EMBEDDINGS = {"runner": "pooling", "convert": "embed", "skip_tokenizer_init": False}
@@ -94,7 +96,8 @@ def read_command_from_docs(engine: str, endpoint: str) -> list[str]:
     page = "vllm.md" if engine == "vllm" else "others.md"
     text = (ROOT / "docs" / "engines" / page).read_text(encoding="utf-8")
     commands = re.findall(r"^```console\n\$ (.*?)^```", text, re.DOTALL | re.MULTILINE)
-    [command] = [each for each in commands if "tcp://HOST:7400" in each and engine in each]
+    alone = [each for each in commands if "MultiConnector" not in each]
+    [command] = [each for each in alone if "tcp://HOST:7400" in each and engine in each]
     return shlex.split(command.replace("\\\n", "").replace("tcp://HOST:7400", endpoint))
 
 
@@ -104,7 +107,7 @@ def list_run_lengths(cache, **selection):
     return sorted(line.chunks for line in lines if line.state.name == "LOCAL")
 
 
-def make_model(folder, seed=7, family="Llama", **overrides):
+def make_model(folder, seed=7, family="Llama", recurrent_gain=1, **overrides):
     """Save a model with random weights, by default of two layers, and return its folder."""
     import torch
     import transformers
@@ -127,6 +130,9 @@ def make_model(folder, seed=7, family="Llama", **overrides):
     # With large tied embeddings, the model repeats its last token even if the KV is wrong.
     if family == "Gemma2":
         model.model.embed_tokens.weight.data *= 0.03
+    for name, weight in model.named_parameters():
+        if "conv1d" in name or "linear_attn.out_proj" in name:
+            weight.data *= recurrent_gain
     model.save_pretrained(folder)
     return folder
 

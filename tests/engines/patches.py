@@ -3,8 +3,10 @@
 The workers are forked from that process, so they inherit them.
 """
 
+import sys
 import time
 from abc import abstractmethod, update_abstractmethods
+from contextlib import suppress
 from importlib import import_module
 from threading import Lock
 from unittest.mock import Mock, patch
@@ -15,11 +17,37 @@ def use_tcp(_):
     from pinfold.transport.zmq import ClientWire
 
     ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None
+    with suppress(ImportError):  # the adapters of earlier releases have no transfer process
+        module = import_module("pinfold.engines.transfer_process")
+        flag, program = module.PROGRAM
+        module.PROGRAM = flag, f"from {__name__} import use_tcp; use_tcp(None); {program}"
 
 
 def use_adapters_of(tree, _):
     """Import `pinfold.engines` from another checkout."""
     import_module("pinfold.engines").__path__[:] = [f"{tree}/pinfold/engines"]
+
+
+def break_transfer_process(_):
+    import_module("pinfold.engines.transfer_process").PROGRAM = "-c", "import missing_module"
+
+
+def import_from(folder, _):
+    sys.path.append(str(folder))
+
+
+def skip_last_layer_in_loads(_):
+    """A mutant: once the self-test has passed, loads leave out the last layer, a draft model's."""
+    from pinfold.engines.loads import LoadPipeline
+
+    upload = LoadPipeline._upload
+
+    def upload_and_erase(pipeline, load, batch, rows):
+        upload(pipeline, load, batch, rows)
+        for piece in [shard.piece for shard in batch]:
+            pipeline._copier._groups[piece.group][-1][piece.block_ids] = 0
+
+    LoadPipeline._upload = upload_and_erase
 
 
 def swap_two_shards(_):
@@ -28,8 +56,8 @@ def swap_two_shards(_):
 
     split = TransferWorker._split_into_shards
 
-    def split_and_swap(worker, piece):
-        shards = split(worker, piece)
+    def split_and_swap(*args):
+        shards = split(*args)
         if len(shards) > 1:
             one, other, *_ = shards
             shards[one], shards[other] = shards[other], shards[one]
@@ -147,14 +175,14 @@ def ignore_probes(_):
 
 def limit_load_rate(_, chunk_s):
     """Load as through one link that takes this long for each chunk."""
-    from pinfold.engines.chunks import Chunks
+    from pinfold.engines.transfers import Transfers
 
-    load = Chunks.load
+    load = Transfers.load
     link = Lock()
 
-    def wait_and_load(chunks, targets, timeout_ms):
+    def wait_and_load(transfers, shards, *args):
         with link:
-            time.sleep(chunk_s * len(targets))
-        return load(chunks, targets, timeout_ms)
+            time.sleep(chunk_s * len(shards))
+        return load(transfers, shards, *args)
 
-    Chunks.load = wait_and_load
+    Transfers.load = wait_and_load

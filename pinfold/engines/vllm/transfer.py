@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from operator import attrgetter
-from typing import Any, Final
+from typing import Any
 
-from attrs import define, field, fields_dict
+from attrs import define, field
 
-from pinfold.core.answers import Route
+from pinfold.engines.batches import PackedRoute
 from pinfold.engines.lookups import CachedShards, KeyTemplate
 from pinfold.engines.paged import Piece
 
 LateAnswers = dict[int, CachedShards | None]
 """The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""
-PackedRoutes = list[tuple[Any, ...]]
-"""Routes as tuples, which vLLM sends to its workers in much less time than objects."""
-_list_route_fields: Final = attrgetter(*fields_dict(Route))
 
 
 @define
@@ -33,12 +28,16 @@ class Transfer:
     """The device blocks of each chunk."""
     sources: dict[bytes, str] = field(factory=dict)
     """For a load, where the lookup found each chunk."""
-    routes: list[PackedRoutes] = field(factory=list)
-    """For a load, the packed routes of each shard. A worker unpacks only its own."""
+    routes: dict[tuple[bytes, int], PackedRoute] = field(factory=dict)
+    """For a load, the route of each shard, by chunk and number."""
     cached: CachedShards = field(factory=dict)
     """For a store, the shards to skip."""
     late_answer: int = 0
     """If nonzero, the store's lookup is pending, and a later step sends `cached` under this ID."""
+    repeats: dict[int, int] = field(factory=dict)
+    """For the groups of `pieces` in which consecutive shards are equal, the number of those shards.
+    Only the first is stored, and their workers all load that one.
+    """
 
     def assign_blocks(self, blocks: Any, blocks_per_chunk: int) -> None:
         """Divide the blocks of vLLM's `GPULoadStoreSpec` among the chunks."""
@@ -53,11 +52,3 @@ class Transfer:
                 self.pieces.append(Piece(group, first, ids[start : start + taken]))
                 start += taken
                 first = 0
-
-
-def pack_routes(routes: Iterable[Route | None]) -> PackedRoutes:
-    return [_list_route_fields(route) for route in routes if route]
-
-
-def unpack_routes(packed: PackedRoutes) -> list[Route]:
-    return [Route(*values) for values in packed]
