@@ -149,7 +149,9 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     "StaleReport": ReasonInfo(True, _NEVER, 5, "the report refers to an outdated copy or decision"),
     "StaleMove": ReasonInfo(True, _NEVER, 5, "that migration has already ended"),
     "MoveInProgress": ReasonInfo(True, _AFTER, 1, "the group is migrating"),
-    "MoveTooSoon": ReasonInfo(True, _AFTER, 1, "the group is in backoff after a failed migration"),
+    "MoveTooSoon": ReasonInfo(
+        True, _AFTER, 1, "too little time has passed since the group's last migration"
+    ),
     "AlreadyThere": ReasonInfo(True, _NEVER, 6, "the target already has a copy"),
     "AlreadyEvicting": ReasonInfo(True, _NEVER, 6, "the group is being evicted"),
     "Recompute": ReasonInfo(

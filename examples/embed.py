@@ -109,8 +109,7 @@ async def main(host):
         await cache.store_chain(chain, chunks, node="w1")
         print(f"stored {await cache.find_prefix(chain)} chunks of 2 MiB on w1")
 
-        for key in chain[:3]:
-            await cache.await_settled(key, (await cache.move_cache(key, "w2")).move)
+        await cache.bring_chain(chain[:3], "w2", move=True)
         pinned = await cache.pin_cache(chain[0])
         print("moved 3 chunks to w2, and pinned the first")
 

@@ -78,6 +78,7 @@ if TYPE_CHECKING or IS_LINUX:
     from pinfold.client import Connection, connect
     from pinfold.client.advice import Advice, Costs, Worker, advise
     from pinfold.client.aio import AsyncConnection, AsyncWriter, connect_async
+    from pinfold.client.bringing import Brought
     from pinfold.client.keys import chain_keys
     from pinfold.client.loop import CallFailed, ConnectionEnded
     from pinfold.client.writer import Writer
@@ -101,6 +102,7 @@ __all__ = [
     "AsyncWriter",
     "Awaited",
     "BadMachine",
+    "Brought",
     "CallFailed",
     "Cause",
     "ClientConfig",

@@ -44,7 +44,7 @@ async def main(manager):
         key = Key("team", "model", "r1", Layout(), "prompt", blocks=2)
         blocks = [b"k" * (2 << 20), b"v" * (2 << 20)]
         await cache.put_cache(key, blocks, node="w1")
-        await cache.await_settled(key, (await cache.move_cache(key, "w2")).move)
+        await cache.bring_chain([key], "w2", move=True)
         pinned = await cache.pin_cache(key)
         for name in ("w1", "directory"):
             await manager.kill(name)

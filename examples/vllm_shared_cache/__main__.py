@@ -149,7 +149,9 @@ class Engine:
                 cached = details.get("cached_tokens") or cached
         return Completion(first_token_s, cached, tokens, top)
 
-    def complete_concurrent_prompts(self, threads: int = len(CONCURRENT_PROMPTS)) -> list[Completion]:
+    def complete_concurrent_prompts(
+        self, threads: int = len(CONCURRENT_PROMPTS)
+    ) -> list[Completion]:
         with ThreadPoolExecutor(threads) as clients:
             return list(clients.map(partial(self.complete_prompt, logprobs=5), CONCURRENT_PROMPTS))
 

@@ -29,6 +29,7 @@ from pinfold.client import calls, chains
 from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, collect_group_locations
 from pinfold.client.awaiting import await_call, await_shielded, run_in_thread
 from pinfold.client.batches import RequestBatch
+from pinfold.client.bringing import Brought, ChainTransfer
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.options import ClientOptions
@@ -320,6 +321,14 @@ class AsyncConnection(ConnectionBase):
     ) -> list[GotGroup]:
         results = await self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
         return chains.take_loaded_prefix(results)
+
+    async def bring_chain(
+        self, chain: Sequence[Group], node: str, *, move: bool = False, timeout_ms: int = 0
+    ) -> list[Brought | CallFailed]:
+        transfer = ChainTransfer(self._loop, chain, node, move, timeout_ms)
+        for requests, remaining_ms in transfer.iter_rounds():
+            transfer.record(await self._run_requests(requests, remaining_ms))
+        return transfer.list_results()
 
     @asynccontextmanager
     async def view(

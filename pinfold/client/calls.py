@@ -370,6 +370,11 @@ def make_long_poll_request(
     )
 
 
+def make_describe_request(group: Group) -> Request[answers.Described]:
+    query = commands.Describe(CLIENT_PLACEHOLDER, "", to_group_id(group))
+    return make_query_request(query, answers.Described)
+
+
 def make_node_status_request(address: str) -> Request[NodeStatus]:
     """Build a node status request. Raises TypeError unless `address` is a string."""
     if not isinstance(address, str):

@@ -29,6 +29,7 @@ from pinfold.loops.client.future import CallFailed, CallFuture
 from pinfold.loops.client.submitter import CallSubmitter
 from pinfold.loops.interrupts import wait_for_all
 from pinfold.loops.streams.callers import WAITING_CALLER, Caller
+from pinfold.system.clock import monotonic_ms
 from pinfold.transport.base import MisuseError, SharedMappings
 
 T = TypeVar("T")
@@ -102,6 +103,14 @@ class CallRunner(CallSubmitter):
     @abstractmethod
     def set_cells(self, entries: Sequence[str]) -> None:
         """Replace the cell list. Raises ValueError if it is invalid, or if there is none."""
+
+    def now_ms(self) -> int:
+        """Return the time on the clock that measures the calls' timeouts."""
+        return monotonic_ms()
+
+    def is_same_node(self, reported: str, requested: str) -> bool:
+        """Return whether a node's name in a result and one from the caller mean the same node."""
+        return reported == requested
 
     def is_in_io_thread(self) -> bool:
         """Return whether calls need the current thread to advance, so that it must not block."""

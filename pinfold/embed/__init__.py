@@ -1,5 +1,6 @@
 """Endpoints that run the cache inside your program, on your transport, memory and store."""
 
+from pinfold.client.bringing import Brought
 from pinfold.client.keys import chain_keys
 from pinfold.core.ids import Key, Layout
 from pinfold.embed.client import BlockingClientEndpoint, ClientEndpoint
@@ -12,6 +13,7 @@ from pinfold.loops.client.future import CallFailed
 __all__ = [
     "AsyncReservation",
     "BlockingClientEndpoint",
+    "Brought",
     "CallFailed",
     "ClientEndpoint",
     "DictStore",

@@ -276,3 +276,16 @@ def test_invalid_run_length_stores_nothing(run):
         with pytest.raises(ValueError, match="run"):
             store(cache, make_chain(2), run=run)
         assert cache.status().groups == 0
+
+
+@pytest.mark.parametrize("move", [False, True])
+def test_bring_chain_takes_all_runs_and_can_be_repeated(cache, chain, move):
+    source = cache.locate_many(chain[:1])[0].node
+    target = source if source == "local" else source[:-1] + str(3 - int(source[-1]))
+    first = cache.bring_chain(chain, target, move=move)
+    assert {route.node for route in cache.locate_many(chain, near=target)} == {target}
+    assert first[0].transferred == (source != target)
+    again = cache.bring_chain(chain, target.rpartition("/")[2], move=move)
+    assert [(each.copy, False) for each in first] == [
+        (each.copy, each.transferred) for each in again
+    ]

@@ -135,7 +135,7 @@ _GRACE_OVER = _make_precondition(t.is_grace_period_over, "StaleReport", name="gr
 _NOT_LAST_INTACT = _make_precondition(
     t.is_not_last_intact_copy, "LastReadable", name="not_the_last"
 )
-_CAN_MOVE = (_EPOCH_OK, _NOT_LEAVING, _HAS_OWNER, _PINS_OK, _BACKED_OFF, _NOT_AT_TARGET, _HAS_SPACE)
+_CAN_MOVE = (_EPOCH_OK, _NOT_LEAVING, _HAS_OWNER, _NOT_AT_TARGET, _PINS_OK, _BACKED_OFF, _HAS_SPACE)
 _CAN_RECREATE = (
     _NOT_LEAVING,
     _make_precondition(t.has_no_readable_copy, "Exists", name="nothing_readable"),

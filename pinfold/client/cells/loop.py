@@ -250,6 +250,11 @@ class CellLoop(CallRunner):
         for cell in cells:
             cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
 
+    def is_same_node(self, reported: str, requested: str) -> bool:
+        # A transfer's target without a cell is in the cell of its group.
+        cell, node = labels.split_node_name(reported)
+        return labels.split_node_name(requested) in ((cell, node), ("", node))
+
     def is_in_io_thread(self) -> bool:
         return super().is_in_io_thread() or any(
             cell.loop.is_in_io_thread() for cell in self.router.cells.values()
