@@ -45,6 +45,7 @@ def on_cluster_replaced(ctx: StepContext) -> None:
         ctx.completions,
     ):
         table.clear()
+    state.aborted_writes = ()
     state.term = state.revision = 0
     state.old_sessions = tuple(
         dict.fromkeys([SessionId(hold.session) for hold in state.lost_holds])

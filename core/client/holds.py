@@ -170,8 +170,24 @@ def abort_write(ctx: StepContext, node: Peer, copy: CopyId) -> None:
 
     If the message is lost or not sent, the write still ends at its deadline.
     """
+    remember_aborted_write(ctx, copy)
     aborts = sum(1 for exchange in ctx.state.exchanges.values() if exchange.slot == "abort")
     if node and aborts < ctx.config.aborts_max:
         message = AbortWrite(ctx.config.client, ctx.new_token(), copy)
         give_up_at = ctx.now + ctx.config.background_ms
         rpc.send_request(ctx, BACKGROUND, "abort", node, message, give_up_at=give_up_at)
+
+
+def remember_aborted_write(ctx: StepContext, copy: CopyId) -> None:
+    ctx.state.aborted_writes = (copy, *ctx.state.aborted_writes)[: ctx.config.aborts_max]
+
+
+def may_be_own_abandoned_write(ctx: StepContext, write: answers.Joined) -> bool:
+    """Whether this client has aborted a write, or may do so once a late response names it."""
+    return write.copy in ctx.state.aborted_writes or any(
+        item.owner == BACKGROUND
+        and isinstance(item.body, commands.Create)
+        and write.group in item.body.spec.chunks
+        for pending in ctx.state.numbers.values()
+        for item in pending.items
+    )

@@ -296,6 +296,8 @@ def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Compl
         runs.on_carrier_ended(ctx, record, completion)
     elif isinstance(record.op, GetChunks):
         loads.on_completion(ctx, record, completion)
+    elif isinstance(record.op, BeginGroup) and put.try_outwait_abandoned_write(ctx, record, answer):
+        return
     elif isinstance(record.op, ReserveGroup):
         reserve.on_completion(ctx, record, completion)
     elif isinstance(record.op, (PutGroup, BeginGroup)):

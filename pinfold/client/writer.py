@@ -23,6 +23,7 @@ from pinfold.core.client.calls import (
 )
 from pinfold.core.client.holds import list_granted_holds
 from pinfold.core.commands import Spec, Unpin
+from pinfold.core.ids import NodeName, Tier
 from pinfold.core.requests import AbortWrite
 from pinfold.loops.client.loop import CallFailed, CallFuture, ConnectionEnded
 from pinfold.loops.interrupts import wait_for_all
@@ -48,7 +49,7 @@ class Writer:
     ```
 
     If another client has written or is writing the group, the blocks are compared with its data
-    instead of being sent.
+    instead of being sent. If that client aborts its write, `seal` sends them.
     """
 
     def __init__(
@@ -60,6 +61,8 @@ class Writer:
         *,
         keep_pin: bool,
         device: LocalDevice | None = None,
+        node: str = "",
+        tier: Tier = Tier.DRAM,
     ) -> None:
         self._device = device
         self.spec = spec
@@ -67,7 +70,11 @@ class Writer:
         self._submit = submit
         self._wait = wait
         self._keep_pin = keep_pin
+        self._node = NodeName(node)
+        self._tier = tier
         self._checksums: dict[int, int] = {}
+        self._unsent: dict[int, Any] = {}
+        """The blocks of a writer that has joined another's write, which may yet be aborted."""
         self._in_flight: list[CallFuture] = []
         self._is_finished = False
 
@@ -98,6 +105,8 @@ class Writer:
         if isinstance(self._begun, answers.Created):
             op = WriteBlocks(self._begun, (index,), (self._checksums[index],), (data,))
             self._in_flight.append(self._submit(op))
+        elif isinstance(self._begun, answers.Joined):
+            self._unsent[index] = data
 
     def seal(self) -> PutDone:
         """Finish the write and wait until the group is readable.
@@ -107,16 +116,25 @@ class Writer:
         op = self._make_seal_op()
         while self._in_flight:
             self._wait(self._in_flight.pop(0))
-        self._is_finished = True
+        self._finish()
         done: Done = self._wait(self._submit(op))
         result: PutDone = done.value
         return result
+
+    def _finish(self) -> None:
+        self._is_finished = True
+        self._unsent.clear()
 
     def _make_seal_op(self) -> PutGroup:
         missing = [index for index in range(len(self.spec.sizes)) if index not in self._checksums]
         if missing:
             raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
         sums = tuple([self._checksums[index] for index in range(len(self.spec.sizes))])
+        if isinstance(self._begun, answers.Joined):
+            # A whole put waits for the other write too, and takes its place if it fails.
+            data = tuple([self._unsent[index] for index in range(len(sums))])
+            request = self.spec.request
+            return PutGroup(self.spec, sums, data, self._node, self._tier, request, self._keep_pin)
         return PutGroup(
             self.spec, sums, request=self.spec.request, keep_pin=self._keep_pin, begun=self._begun
         )
@@ -125,7 +143,7 @@ class Writer:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
         if self._is_finished:
             return
-        self._is_finished = True
+        self._finish()
         for answer in self._in_flight:
             answer.cancel()
         wait_for_all(self._in_flight, CANCEL_S)
@@ -162,7 +180,14 @@ class SteppedWriter(Writer):
         submit = partial(runner.submit, timeout_ms=timeout_ms)
         wait = partial(runner.wait, timeout_ms=timeout_ms)
         super().__init__(
-            op.spec, begun.value, submit, wait, keep_pin=op.keep_pin, device=runner.device
+            op.spec,
+            begun.value,
+            submit,
+            wait,
+            keep_pin=op.keep_pin,
+            device=runner.device,
+            node=op.node,
+            tier=op.tier,
         )
         self.runner = runner
 
@@ -185,5 +210,5 @@ class SteppedWriter(Writer):
 
     def submit_seal(self, op: PutGroup) -> CallFuture:
         """Start sealing, after which `abort` does nothing. No write may be in flight."""
-        self._is_finished = True
+        self._finish()
         return self._submit(op)
