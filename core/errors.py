@@ -231,7 +231,7 @@ class Refusal:
     """Why a call failed.
 
     `check` is the failed check, `row` the transition, and `holder` the blocking hold, guard or
-    move.
+    move. The first two name internals, and are left out of the text.
     """
 
     reason: RefusalReason
@@ -254,9 +254,8 @@ class Refusal:
 
     def __str__(self) -> str:
         parts = [self.reason, self.detail or self.info.meaning]
-        for label, value in (("row", self.row), ("check", self.check), ("holder", self.holder)):
-            if value:
-                parts.append(f"{label} {value}")
+        if self.holder:
+            parts.append(f"holder {self.holder}")
         return "; ".join(parts)
 
 

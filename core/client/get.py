@@ -545,7 +545,7 @@ def _on_refusal(
     elif reason in RETRY_LOAD_REASONS and record.step == "bring":
         still_loading = Refusal(
             "DeadlineReached",
-            "a node is still fetching the group from its shared store: see `pinfold status`",
+            "a node is still fetching the group from its shared store: see the cluster's status",
         )
         pause_call(
             ctx,

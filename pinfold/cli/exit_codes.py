@@ -68,6 +68,10 @@ def format_errors_page() -> str:
             "same request, with the same sequence number, can be sent again, and *later* that a "
             "new request may succeed."
         ),
+        (
+            "For a bug report, `refusal.row` and `refusal.check` name the transition and the "
+            "failed check."
+        ),
         "",
         "| Reason | Exit code | Effect | Retry | Meaning |",
         "|---|---|---|---|---|",

@@ -92,7 +92,7 @@ def list_blocks(items: Iterable[T]) -> tuple[T, ...]:
     """Collect one item per block. Raises CallFailed if no message could list them all."""
     listed = tuple(islice(items, LIMITS.head_bytes_max + 1))
     if len(listed) > LIMITS.head_bytes_max:
-        detail = "the number of blocks is far above `directory.group_blocks_max`"
+        detail = "the number of blocks is far above the directory's `group_blocks_max`"
         raise CallFailed(Failed(Refusal("TooLarge", detail), definite=True))
     return listed
 

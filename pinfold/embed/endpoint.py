@@ -18,6 +18,7 @@ from attrs import frozen
 from pinfold.client.awaiting import await_shielded
 from pinfold.core.driver import Driver
 from pinfold.core.errors import PeerError, WorldError
+from pinfold.embed.advice import adapt_advice
 from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.logs import LEVELS, Log
 from pinfold.transport.base import (
@@ -84,7 +85,7 @@ class _Mailbox:
         return [self.inbox.popleft() for _ in range(len(self.inbox))]
 
     def write(self, line: str) -> None:
-        logging.getLogger("pinfold.embed").warning(line.rstrip())
+        logging.getLogger("pinfold.embed").warning(adapt_advice(line.rstrip()))
 
     def _do_nothing(self, *_: object) -> tuple[()]:
         return ()
@@ -176,6 +177,7 @@ class Endpoint:
             self._log.error("stopped", reason=repr(error))
 
     def _stop(self, reason: str = "") -> None:
+        reason = adapt_advice(reason)
         self.stopped = self.stopped or reason or f"{self.address} is closed: create a new endpoint"
         self._mailbox.wake = self._mailbox.close
 

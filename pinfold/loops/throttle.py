@@ -152,7 +152,7 @@ class Throttle:
     def _refuse_throttled(
         self, tenant: str, source: Peer, message: Any, retry_after_ms: int
     ) -> None:
-        detail = f"tenant {tenant!r} is at its limit (`pinfold limits`)"
+        detail = f"tenant {tenant!r} is at its limit"
         self._refuse(
             source,
             message,

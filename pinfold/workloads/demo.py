@@ -188,9 +188,9 @@ class WorkloadRun:
                 self._write_hashes()
             cluster = self.cluster_type(self._prepare_cluster())
             stack.callback(cluster.stop)
+            self._log(self._describe_plan())
             cluster.start()
-            shown = ", ".join(f"{name} {value}" for name, value in self.report.settings.items())
-            self._log(f"cluster at {cluster.endpoint} in {self.data}: {shown}")
+            self._log(f"cluster at {cluster.endpoint} in {self.data}")
             try:
                 self._run_workload(cluster)
                 self._await_quiescence(cluster)
@@ -200,6 +200,20 @@ class WorkloadRun:
             except WorldError as error:
                 self._record_violation(str(error))
         return self.report
+
+    def _describe_plan(self) -> str:
+        options = self.options
+        extent = (
+            f"for {options.minutes:g} minutes"
+            if options.minutes
+            else f"in {len(self.requests)} requests"
+        )
+        faults = " Meanwhile, processes fail and recover." if options.faults else ""
+        return (
+            f"This {options.job} starts a cache of {len(NODES)} nodes on this host. "
+            f"{options.clients} clients store and load prompts {extent}, and verify every byte."
+            f"{faults} A final audit looks for wrong data and leaks."
+        )
 
     def _write_hashes(self) -> None:
         with (self.data / HASHES_FILE).open("w", encoding="utf-8") as file:

@@ -155,8 +155,8 @@ def test_unknown_reason_has_an_unknown_outcome_and_is_not_retried():
 
 
 def test_refusal_prints_the_fields_that_are_set():
-    assert str(Refusal("Pinned", "d", "r", "c", "h")) == "Pinned; d; row r; check c; holder h"
-    assert str(Refusal("Pinned", check="c")) == "Pinned; a copy is pinned; check c"
+    assert str(Refusal("Pinned", "d", "r", "c", "h")) == "Pinned; d; holder h"
+    assert str(Refusal("Pinned", check="c")) == "Pinned; a copy is pinned"
 
 
 @pytest.mark.parametrize(

@@ -277,11 +277,12 @@ def test_node_refuses_memory_access_guard_to_network_client(
     """The node could not detect the client's death, so the guard would never be released."""
     put_group(cache, "mapped")
     route = cache.locate([make_key("mapped")]).routes[0]
-    with pytest.raises(CallFailed, match="owner_is_known"):
+    with pytest.raises(CallFailed) as refused:
         cache.run(
             AskNode(route.address, Acquire(Peer(""), "", f"process:{os.getpid()}/1", route.copy)),
             timeout_ms=5_000,
         )
+    assert refused.value.refusal.check == "owner_is_known"
 
 
 def test_replicated_group_can_be_read_and_evicted(cluster: LocalCluster, cache: Connection) -> None:

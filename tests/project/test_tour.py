@@ -26,7 +26,4 @@ def test_tour_code_prints_documented_output() -> None:
     sessions, opened, refusal = run_and_capture(real)
     assert sessions == "sessions"
     assert opened.startswith("SessionOpened(session=1, ")
-    assert refusal == (
-        "NoSpace; no node is accepting new groups: see `pinfold status`; row EVICTED/CREATE; "
-        "check has_room"
-    )
+    assert refusal == "NoSpace EVICTED/CREATE has_room"

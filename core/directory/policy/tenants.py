@@ -153,7 +153,7 @@ def _reserve_turn(
             due = max(due, ctx.now + wait_ms)
     if due <= ctx.now:
         return None
-    detail = f"tenant {tenant!r} may write {rate} bytes per second (`pinfold limits`)"
+    detail = f"tenant {tenant!r} may write {rate} bytes per second"
     return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - ctx.now)
 
 

@@ -108,9 +108,12 @@ def check_group_size(ctx: StepContext, slots: int, location: NodeName) -> Refusa
     max_bytes = (
         max([min(node.capacity, node.group_slots or node.capacity) for node in nodes]) * SLOT_BYTES
     )
+    limits = "the node's capacity"
+    if any(0 < node.group_slots < node.capacity for node in nodes):  # never an embedded node
+        limits = f"node.group and {limits}"
     detail = (
         f"{subject} groups of at most {max_bytes} bytes, and this one has {slots * SLOT_BYTES}: "
-        "put smaller groups, or raise node.group and the node's capacity"
+        f"put smaller groups, or raise {limits}"
     )
     return Refusal("TooLarge", detail, check="group_slots")
 
@@ -297,7 +300,7 @@ def request_eviction(
         return refusal
     if refusal.reason == "NoSpace" and not candidates:
         ctx.increment_counter(FUTILE_EVICTION_COUNTER)
-        return evolve(refusal, detail="no node is accepting new groups: see `pinfold status`")
+        return evolve(refusal, detail="no node is accepting new groups: see the cluster's status")
     if refusal.reason == "NoSpace":
         pressure = ctx.state.pressure
         pressure[candidates] = max(pressure.get(candidates, 0), slots)

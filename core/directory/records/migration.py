@@ -168,7 +168,7 @@ def check_target(ctx: StepContext, target: NodeName, spec: Spec) -> bool | Refus
             else "has not sent its inventory"
         )
         problem = (
-            "is degraded (see `pinfold status`)"
+            "is degraded (see the cluster's status)"
             if health.is_node_avoided(ctx.state, target)
             else problem
         )

@@ -18,6 +18,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.reports import Heartbeat
 
 RANGES_MAX: Final = 1_000
+RESTORE_ADVICE: Final = "Run `pinfold restore` to recover the newer groups"
 _UNMARKED: Final = Mark("")
 
 
@@ -96,7 +97,7 @@ def halt_directory(ctx: StepContext, evidence: str) -> None:
     restarts could push the evidence of the rollback out of `Mark.skipped`.
     """
     state = ctx.state
-    remedy = "the metadata is out of date. Run `pinfold restore` to recover the newer groups"
+    remedy = f"the metadata is out of date. {RESTORE_ADVICE}"
     state.halted = f"StoreRegressed: {evidence}, which this store never issued: {remedy}"
     if state.marks.get(SELF_KEY, _UNMARKED).skipped:
         ctx.persist.append(

@@ -223,7 +223,7 @@ class FailureDetector:
             yield Symptom(
                 Part.INBOUND,
                 "",
-                "receives nothing from the directory: check the firewall and node.advertise",
+                "receives nothing from the directory: check the route to its advertised address",
             )
         elif min(self._round_trips) >= SLOW_MS:
             yield Symptom(

@@ -68,6 +68,11 @@ MESSAGES_MAX: Final = 16
 This keeps a burst of messages from exceeding the limits on in-flight operations.
 """
 
+NAME_ADVICE: Final = "choose another --name"
+SILENCE_ADVICE: Final = (
+    "check node.directories and its #KEY, and that the directory can reach node.advertise. "
+    "Addresses of standbys belong in node.standbys"
+)
 SILENCE_MS: Final = 10_000
 """A warning is logged each time a directory has been silent for this long."""
 
@@ -318,7 +323,7 @@ class NodeLoop:
             )
         else:
             self.log.error(
-                "registration refused: a live node has this name; choose another --name",
+                f"registration refused: a live node has this name; {NAME_ADVICE}",
                 peer=self._name_holder,
             )
 
@@ -443,11 +448,7 @@ class NodeLoop:
         self._awake_ms = now
         for peer, last_seen_ms in self._last_seen_ms.items():
             if now - last_seen_ms >= SILENCE_MS:
-                warning = (
-                    "the directory is not responding: check node.directories and its #KEY, and "
-                    "that the directory can reach node.advertise. Addresses of standbys belong "
-                    "in node.standbys"
-                )
+                warning = f"the directory is not responding: {SILENCE_ADVICE}"
                 self.log.warning(warning, peer=peer, advertise=self.machine.config.address)
                 self._last_seen_ms[peer] = now
 

@@ -53,7 +53,12 @@ def check_acceptance(call: Call) -> None:
 def check_refusal(call: Call, refusal: Refusal) -> None:
     """REFUSE-2: a call is refused only for a reason that applies."""
     allowed = [cause.reason for cause in _iter_causes(call)]
-    message = f"{type(call.request).__name__} gets {refusal}, but only {allowed} apply"
+    verdict = (
+        f"only {' or '.join(dict.fromkeys(allowed))} may refuse it"
+        if allowed
+        else "it must succeed"
+    )
+    message = f"{type(call.request).__name__} gets {refusal}, but {verdict}"
     require(refusal.reason in allowed, "REFUSE-2", message)
     if refusal.check == "run_overlap":
         put_refusals.check_overlap_names_cached_chunks(call, refusal)
