@@ -173,10 +173,24 @@ class VirtualCluster(EmbeddedCluster):
         self._steps_at_settle = self.steps
         for future in futures:
             while not future.done():
-                if not self._run_due_events():
-                    self.now = self.next_ms() or limit_ms
-                    self._steps_at_settle = self.steps
-                    require(self.now < limit_ms, "CALL-4", "a call never ends")
+                self.run_next_event(limit_ms)
+
+    def run_next_event(self, limit_ms: int, *, may_wait: bool = True) -> None:
+        """Run what is due, or else let time pass until the next timer."""
+        if not self._run_due_events() and may_wait:
+            self.now = self.next_ms() or limit_ms
+            self._steps_at_settle = self.steps
+            require(self.now < limit_ms, "CALL-4", "a call never ends")
+
+    @contextmanager
+    def blocking_calls(self, are_blocking: bool) -> Iterator[None]:
+        """Decide whether a call runs the cluster, or leaves that to `run_next_event`."""
+        outer = self._collected
+        self._collected = None if are_blocking else []
+        try:
+            yield
+        finally:
+            self._collected = outer
 
     def _run_due_events(self) -> bool:
         """Run the clients that are due, or deliver one message, or else run the servers."""

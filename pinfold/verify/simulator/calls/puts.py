@@ -50,14 +50,14 @@ SINGLE_OPTIONS: Final[Choices] = {
 }
 
 
-def _draw_options(callers: Callers, rng: Rng, choices: Choices) -> dict[str, Any]:
+def draw_options(callers: Callers, rng: Rng, choices: Choices) -> dict[str, Any]:
     options = {name: callers.draw(rng, name, values) for name, values in choices.items()}
     if "run" in options and not callers.has_runs:
         options["run"] = 1
     return options | {"timeout_ms": callers.draw_timeout(rng)}
 
 
-def _draw_put(callers: Callers, rng: Rng, client: str, key: Key, options: dict[str, Any]) -> Put:
+def draw_put(callers: Callers, rng: Rng, client: str, key: Key, options: dict[str, Any]) -> Put:
     content = make_content(key, version=int(rng.one_in(12)))
     checksum = options.get("checksum") or choose_checksum(None, GroupId(b""), Tier.DRAM)
     put = Put(client, key, Value(content, checksum), options)
@@ -80,7 +80,7 @@ def _reuse_blocks(blocks: list[bytearray], *_: object) -> None:
         block[:] = bytes(len(block))
 
 
-def _check_puts(callers: Callers, puts: Sequence[Put]) -> None:
+def check_puts(callers: Callers, puts: Sequence[Put]) -> None:
     callers.touch(put.key for put in puts)
     callers.model.on_puts(puts)
     for put in puts:
@@ -117,7 +117,7 @@ def _check_batch(callers: Callers, puts: list[Put], results: list[Any]) -> None:
     require(len(results) == len(puts), "CALL-1", "a batch lacks a result for each item")
     for put, result in zip(puts, results, strict=True):
         put.result = result
-    _check_puts(callers, puts)
+    check_puts(callers, puts)
 
 
 def _check_run_is_formed(callers: Callers, first: Put, second: Put) -> None:
@@ -134,9 +134,9 @@ def store_chain(callers: Callers, rng: Rng, client: str) -> None:
 
 
 def store_prompt(callers: Callers, rng: Rng, client: str, chain: list[Key], start: int) -> None:
-    options = _draw_options(callers, rng, BATCH_OPTIONS)
+    options = draw_options(callers, rng, BATCH_OPTIONS)
     puts = [
-        _draw_put(callers, rng, client, key, options | {"parent": parent})
+        draw_put(callers, rng, client, key, options | {"parent": parent})
         for parent, key in zip([None, *chain], chain, strict=False)
     ][start : rng.mostly(None, -1)]
     chunks = list(map(_lend_blocks, puts))
@@ -150,17 +150,17 @@ def store_prompt(callers: Callers, rng: Rng, client: str, chain: list[Key], star
 
 def put_many(callers: Callers, rng: Rng, client: str) -> None:
     """Put unrelated keys, or the links of two prompts, which may interleave and repeat."""
-    options = _draw_options(callers, rng, BATCH_OPTIONS)
+    options = draw_options(callers, rng, BATCH_OPTIONS)
     if rng.one_in(3):
         parents = None
-        puts = [_draw_put(callers, rng, client, key, options) for key in draw_keys(rng)]
+        puts = [draw_put(callers, rng, client, key, options) for key in draw_keys(rng)]
     else:
         links = [*pairwise(draw_prompt(rng)), *pairwise(draw_prompt(rng))]
         if rng.flip_coin():
             links.sort(key=lambda _: rng.random_below(3))
         parents = [parent for parent, _ in links]
         puts = [
-            _draw_put(callers, rng, client, key, options | {"parent": each}) for each, key in links
+            draw_put(callers, rng, client, key, options | {"parent": each}) for each, key in links
         ]
     groups = [(put.key, _lend_blocks(put)) for put in puts]
     results = callers.call(client, "put_many", groups, parents=parents, **options)
@@ -169,23 +169,23 @@ def put_many(callers: Callers, rng: Rng, client: str) -> None:
 
 def put_cache(callers: Callers, rng: Rng, client: str) -> None:
     parent, key = rng.pick(list(pairwise(draw_prompt(rng))))
-    options = _draw_options(callers, rng, SINGLE_OPTIONS)
+    options = draw_options(callers, rng, SINGLE_OPTIONS)
     options |= {"parent": rng.pick((parent, None)), "block_ids": _draw_block_ids(rng, key)}
-    put = _draw_put(callers, rng, client, key, options)
+    put = draw_put(callers, rng, client, key, options)
     put.result = callers.call(client, "put_cache", key, _lend_blocks(put), **options)
-    _check_puts(callers, [put])
+    check_puts(callers, [put])
 
 
 def _draw_varied_puts(callers: Callers, rng: Rng, client: str, chain: list[Key]) -> list[Put]:
     """Return puts whose neighbors differ in at most one option, so that it alone parts them."""
     choices = SINGLE_OPTIONS | BATCH_OPTIONS
-    options = _draw_options(callers, rng, choices)
+    options = draw_options(callers, rng, choices)
     puts = []
     for parent, key in zip([None, *chain], chain, strict=False):
         changed = rng.pick(list(options))
-        options[changed] = _draw_options(callers, rng, choices)[changed]
+        options[changed] = draw_options(callers, rng, choices)[changed]
         own = {"parent": parent, "block_ids": _draw_block_ids(rng, key)}
-        puts.append(_draw_put(callers, rng, client, key, options | own))
+        puts.append(draw_put(callers, rng, client, key, options | own))
     return puts
 
 
@@ -208,7 +208,7 @@ def submit_puts(callers: Callers, rng: Rng, client: str) -> None:
             callers.cluster.cancel(rng, rng.pick(calls).future)
     for put, call in zip(puts, calls, strict=True):
         put.result = callers.wait_for_result(call)
-    _check_puts(callers, puts)
+    check_puts(callers, puts)
     if not had_faults:
         callers.check_no_write_is_left()
 
@@ -217,7 +217,7 @@ def write_in_layers(callers: Callers, rng: Rng, client: str) -> None:
     """Open one or two streaming writes of a key. The last may be left without a seal."""
     key = draw_key(rng)
     puts = [
-        _draw_put(callers, rng, each, key, _draw_options(callers, rng, WRITER_OPTIONS))
+        draw_put(callers, rng, each, key, draw_options(callers, rng, WRITER_OPTIONS))
         for each in [client, rng.pick(CLIENTS)][: rng.pick((1, 2))]
     ]
     if callers.model.faults:
@@ -238,7 +238,7 @@ def write_in_layers(callers: Callers, rng: Rng, client: str) -> None:
                 put.result = _seal(writer)
             callers.check_standstill(put.result, callers.cluster.now - started)
     callers.model.look_up(key)  # so that the audit shows that an unsealed write has left nothing
-    _check_puts(callers, [put for put in puts if put is not unsealed])
+    check_puts(callers, [put for put in puts if put is not unsealed])
     if not callers.model.faults:
         callers.check_no_write_is_left()
 

@@ -6,9 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from pinfold.client.bringing import Brought
 from pinfold.core.answers import CopyLine
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import (
+    AUTHORITATIVE,
     INCOMING,
     NO_COPY,
     RETIRING,
@@ -20,17 +22,25 @@ from pinfold.core.ids import (
     group_id,
 )
 from pinfold.loops.client.future import CallFailed
-from pinfold.verify.reference.view import require
-from pinfold.verify.simulator.calls import expiry, puts, queries, reads
+from pinfold.verify.reference.view import list_readable, require
+from pinfold.verify.simulator.calls import expiry, puts, queries, reads, tasks
 from pinfold.verify.simulator.calls.callers import (
     BACKGROUND_MS,
     CLIENTS,
     NAMED_CLIENT,
     Callers,
     list_places,
+    strip_cell,
 )
-from pinfold.verify.simulator.calls.model import Fault, Hold
-from pinfold.verify.simulator.calls.prompts import MODELS, NODES, STORE, TENANT, draw_prompt
+from pinfold.verify.simulator.calls.model import Fault, Hold, get_reason
+from pinfold.verify.simulator.calls.prompts import (
+    MODELS,
+    NODES,
+    STORE,
+    TENANT,
+    draw_keys,
+    draw_prompt,
+)
 from pinfold.verify.simulator.config import Rng
 
 Step = Callable[[Callers, Rng, str], None]
@@ -186,6 +196,50 @@ def transfer(callers: Callers, rng: Rng, client: str) -> None:
         reads.read_keys(callers, rng, rng.pick(CLIENTS), prompt, {})
 
 
+def bring_chain(callers: Callers, rng: Rng, client: str) -> None:
+    """CALL-1: each chunk is on the node when the call returns, and a repetition changes nothing."""
+    model = callers.model
+    keys = rng.mostly(draw_prompt(rng), draw_keys(rng))
+    node = rng.pick(NODES)
+    move = rng.flip_coin()
+    timeout_ms = callers.draw_timeout(rng)
+    had_faults = bool(model.faults)
+    # See `transfer`. Without a fault, the call may still wait for the backoff between moves.
+    model.faults.append(Fault.EXPIRY if had_faults else Fault.DELAY)
+    results = callers.call(client, "bring_chain", keys, node, move=move, timeout_ms=timeout_ms)
+    callers.touch(keys)
+    require(len(results) == len(keys), "CALL-1", "a chain lacks a result for each chunk")
+    if had_faults:
+        return
+    model.faults.pop()
+    arrived = []
+    for key, result in zip(keys, results, strict=True):
+        if not isinstance(result, CallFailed):
+            _check_arrival(callers, key, result, node, move)
+            arrived.append(key)
+        elif timeout_ms and get_reason(result) in ("MoveTooSoon", "DeadlineReached"):
+            continue
+        else:
+            is_held = move and model.may_be_held(key)
+            model.check_failure(key, result, model.list_miss_reasons(key) + ["Pinned"] * is_held)
+    for again in callers.call(client, "bring_chain", arrived, node, move=move):
+        is_idle = isinstance(again, Brought) and not again.transferred
+        require(is_idle, "CALL-1", f"a repeated bring_chain gives {again}")
+    _wait_for_old_copies(callers)
+
+
+def _check_arrival(callers: Callers, key: Key, result: Brought, node: str, move: bool) -> None:
+    require(result.group == group_id(key), "CALL-1", "a result names another key")
+    callers.model.on_lookup(key, True)
+    groups = [group for group in callers.describe_all() if result.group in group.spec.chunks]
+    has_arrived = any(
+        strip_cell(copy.node) == node and (copy.role is AUTHORITATIVE or not move)
+        for group in groups
+        for copy in list_readable(group)
+    )
+    require(has_arrived, "CALL-1", f"a chunk is reported on {node}, but is not there")
+
+
 def _wait_for_old_copies(callers: Callers) -> None:
     """Let replaced copies be freed, because a new copy on the same node would wait for that."""
 
@@ -302,6 +356,7 @@ WEIGHTS: Final[dict[Step, int]] = {
     puts.put_cache: 2,
     puts.submit_puts: 6,
     puts.write_in_layers: 3,
+    tasks.cancel_task_and_retry: 2,
     reads.get_cache: 4,
     reads.get_into: 1,
     reads.view: 1,
@@ -326,6 +381,7 @@ WEIGHTS: Final[dict[Step, int]] = {
     evict_cache: 4,
     purge: 2,
     transfer: 3,
+    bring_chain: 2,
     drain: 1,
     reconnect: 1,
     inject_fault: 7,
