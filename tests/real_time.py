@@ -46,6 +46,7 @@ TESTS_BY_REASON = {
         "tests/metrics/test_metrics.py::test_node_without_threads_counts_resource_errors",
         "tests/processes/test_broken_links.py",
         "tests/processes/test_chaos_kit.py",
+        "tests/processes/test_chaos_own_system.py",
         "tests/processes/test_clean_stop.py::test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks",
         "tests/processes/test_cluster_zmq.py::test_first_sigterm_flushes_to_ssd_and_second_exits_now",
         "tests/processes/test_operator.py::test_directory_on_a_full_disk_serves_reads_and_recovers",

@@ -137,12 +137,15 @@ class ClusterProcess:
 class LocalCluster:
     """A directory and nodes that run as child processes on this host. Not thread-safe."""
 
+    _may_be_empty = False
+    """Whether no nodes are allowed, which also means no directory."""
+
     def __init__(self, options: ClusterOptions | None = None, config: Config | None = None) -> None:
         self.options = options or ClusterOptions()
         if (
             DIRECTORY in self.options.nodes
             or len(set(self.options.nodes)) != len(self.options.nodes)
-            or not self.options.nodes
+            or not (self.options.nodes or self._may_be_empty)
         ):
             raise ConfigError(f"a cluster needs nodes with unique names other than {DIRECTORY!r}")
         self.config = config if config is not None else load(self.options.values)
@@ -412,6 +415,8 @@ class LocalCluster:
                     name, command, self.data, f"tcp://127.0.0.1:{port}", kind=ETCD
                 )
         self._write_config("")
+        if not self.options.nodes:
+            return
         for name in (
             DIRECTORY,
             *(f"{DIRECTORY}{n}" for n in range(2, self.options.directories + 1)),

@@ -5,12 +5,22 @@ Enable them with `pytest_plugins = ["pinfold.testing.fixtures"]`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 
 from pinfold.processes.cluster import ClusterOptions
-from pinfold.testing.chaos.cluster import ChaosCluster
+from pinfold.testing.chaos.cluster import ChaosCluster, list_running_clusters
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the report of each running cluster to a failure. A fixture never sees the exception."""
+    report = yield
+    if report.failed:
+        for cluster in list_running_clusters():
+            report.sections.append(("chaos cluster", cluster.format_report()))
+    return report
 
 
 @pytest.fixture

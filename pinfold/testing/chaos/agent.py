@@ -16,7 +16,8 @@ from typing import Final
 
 from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.bypass import BypassLog
-from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay
+from pinfold.testing.chaos.reach import USED_FILE
+from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay, Route
 from pinfold.testing.chaos.resources import install_thread_limit
 from pinfold.testing.chaos.rules import POLL_S, Rules
 from pinfold.testing.chaos.storage import StorageFaults
@@ -85,6 +86,9 @@ class Agent(Resolver):
                 self._relays[os.getpid()] = Relay(self._rules)
             return self._relays[os.getpid()].get_or_open_relay_port(source, target, port)
 
+    def set_refusing(self, route: Route, is_refusing: bool) -> None:
+        self._relays[os.getpid()].set_refusing(route, is_refusing)
+
     def make_dns_lookup(self, address: str) -> Callable[[], Sequence[str]] | None:
         route = self._identify_connection(address)
         if route is None:
@@ -125,7 +129,7 @@ def install_network_agent(folder: Path, name: str) -> Rules:
 
 
 def install_in_server(folder: str) -> None:
-    install(folder)
+    _install_hooks(Path(folder))
     BypassLog(Path(folder).parents[1]).record_local_peers()
 
 
@@ -135,7 +139,14 @@ def install(folder: str) -> None:
     The last component of the path `folder` is the process's name in fault rules.
     """
     agent_folder = Path(folder)
+    disk = agent_folder.parents[3] / agent_folder.name  # the agents are in DATA/run/chaos/agents
+    _install_hooks(agent_folder).report_first_use(disk.resolve(), agent_folder / USED_FILE)
+
+
+def _install_hooks(agent_folder: Path) -> StorageFaults:
     rules = install_network_agent(agent_folder.parents[1], agent_folder.name)
-    StorageFaults(rules, agent_folder.name).install()
+    storage = StorageFaults(rules, agent_folder.name)
+    storage.install()
     install_thread_limit(rules, agent_folder.name)
     (agent_folder / "installed").touch()
+    return storage

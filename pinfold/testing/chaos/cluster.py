@@ -9,8 +9,9 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 from pinfold.client import Connection, connect, make_zmq_wire
 from pinfold.core.answers import StatusReport
@@ -38,12 +39,23 @@ from pinfold.testing.chaos.agent import (
 from pinfold.testing.chaos.agent import CLIENT as CLIENT
 from pinfold.testing.chaos.bypass import BypassLog
 from pinfold.testing.chaos.children import InheritedAgent
-from pinfold.testing.chaos.relay import HOST
+from pinfold.testing.chaos.reach import check_disk_was_reached, refuse_sqlite_files
+from pinfold.testing.chaos.relay import HOST, Route
+from pinfold.testing.chaos.report import Timeline, describe_condition
 from pinfold.testing.chaos.resources import RESOURCES, lower_limit
 from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
 from pinfold.transport.keys import strip_public_key
 
 NETWORK_FAULTS: Final = ("cut", "latency", "bandwidth", "dns")
+FAULT_NAMES: Final = {
+    "cut": "partition",
+    "dns": "slow DNS",
+    "bandwidth": "bandwidth limit",
+    "slow": "slow disk",
+    "hang": "hung disk",
+    "full": "full disk",
+    "protect": "write-protected disk",
+}
 Names = str | Iterable[str]
 
 
@@ -75,7 +87,13 @@ class ChaosCluster(LocalCluster):
 
     A network fault that a client bypasses raises ClusterError, when it starts or ends. With
     `shared_memory`, processes use Unix sockets and shared memory, and network faults are refused.
+
+    With `ClusterOptions(nodes=())`, the cluster has no directory either, only what you `spawn`.
+    An exception that leaves the `with` block gets `format_report()` as a note.
     """
+
+    _may_be_empty = True
+    _running: ClassVar[list[ChaosCluster]] = []
 
     def __init__(
         self,
@@ -92,6 +110,49 @@ class ChaosCluster(LocalCluster):
         self._spawned: dict[str, ClusterProcess] = {}
         self._connections: list[Connection] = []
         self._agent: Agent | None = None
+        self._timeline = Timeline()
+        self._addresses: set[Route] = set()
+        """The routes that `address` has opened."""
+        self._stopped: set[str] = set()
+        self._disk_checks: dict[object, Callable[[], None]] = {}
+        """For each active fault of a spawned process's disk, the check that it has reached it."""
+
+    def __exit__(self, *raised: object) -> None:
+        if raised and isinstance(error := raised[1], BaseException):
+            self._disk_checks.clear()  # the failure may have kept the process from its disk
+            if not isinstance(error, GeneratorExit):
+                error.add_note(self.format_report())
+        self.stop()
+
+    def format_report(self) -> str:
+        """Return the timeline of faults, and the end of each process's log."""
+        return self._timeline.format_report((self._members | self._spawned).values())
+
+    def kill(self, name: str) -> None:
+        """Send SIGKILL to a process, and wait until it has exited."""
+        super().kill(name)
+        self._note_stop(name, "killed")
+
+    def terminate(self, name: str) -> int:
+        """Stop a process gracefully with SIGTERM, and return its exit code."""
+        code = super().terminate(name)
+        self._note_stop(name, "terminated")
+        return code
+
+    def pause(self, name: str) -> None:
+        """Suspend a process with SIGSTOP. Its connections stay open."""
+        super().pause(name)
+        self._timeline.add(f"paused {name}")
+
+    def resume(self, name: str) -> None:
+        """Resume a paused process with SIGCONT."""
+        super().resume(name)
+        self._timeline.add(f"resumed {name}")
+
+    def start_again(self, name: str) -> None:
+        """Start an exited process again. Unlike `restart`, do not wait until it is ready."""
+        super().start_again(name)
+        self._accept_connections(name)
 
     def partition(self, a: Names, b: Names = ANY, *, one_way: bool = False) -> InjectedFault:
         """Block all traffic between `a` and `b`.
@@ -163,7 +224,9 @@ class ChaosCluster(LocalCluster):
         if not member.alive:
             raise ClusterError(f"{name} is not running")
         restore = bool if resource == "threads" else lower_limit(member.pid, resource)
-        return self._inject_rules([Rule(resource, name, ANY)], restore)
+        return self._inject_rules(
+            f"no more {resource} for {name}", [Rule(resource, name, ANY)], restore
+        )
 
     def heal(self) -> None:
         """End all faults and wait until all nodes are ready.
@@ -191,15 +254,14 @@ class ChaosCluster(LocalCluster):
         It is closed with the cluster. `config` is as for `pinfold.connect`.
         """
         self._register_process_name(name)
+        endpoints = endpoints or self._get_directory_endpoint()
         key = config.pop("key", key_file_path(self.keys_folder, ADMIN) if self.options.keys else "")
 
         def make_wire(identity: str) -> LoopWire:
             ACTOR.set(name)  # runs in the connection's own thread
             return make_zmq_wire(identity, load_client_key(key) if key else None)
 
-        self._connections.append(
-            connect(endpoints or self.endpoint, key=key, make_wire=make_wire, **config)
-        )
+        self._connections.append(connect(endpoints, key=key, make_wire=make_wire, **config))
         return self._connections[-1]
 
     def environment(self, name: str = CLIENT) -> dict[str, str]:
@@ -242,25 +304,39 @@ class ChaosCluster(LocalCluster):
         self._register_process_name(source)
         self._register_process_name(target)
         self._ports.setdefault(target, port)
+        route = source, target, port or self._ports[target]
+        relay_port = self._agent.get_relay_port(*route)
+        self._addresses.add(route)
         self._publish_rules()
-        return f"{HOST}:{self._agent.get_relay_port(source, target, port or self._ports[target])}"
+        return f"{HOST}:{relay_port}"
 
     def status(self, timeout_ms: int = 5_000) -> StatusReport:
         """Return the directory's status report. Network faults do not apply to this query."""
         with exempt_from_faults():
-            return probe.fetch_status(self.endpoint, timeout_ms, self._key)
+            return probe.fetch_status(self._get_directory_endpoint(), timeout_ms, self._key)
 
     def leader(self) -> str:
         """Return the name of the current leader directory, waiting for an election if necessary."""
+        self._get_directory_endpoint()
         with exempt_from_faults():
             return super().leader()
 
-    def wait_until(self, condition: Callable[[], object], timeout_ms: int = 30_000) -> None:
-        """Poll `condition` until it is true. Raises TimeoutError."""
+    def wait_until(
+        self, condition: Callable[[], object], timeout_ms: int = 30_000, *, what: str = ""
+    ) -> None:
+        """Poll `condition` until it is true.
+
+        Raises TimeoutError, which names `what`, or else the condition's source or name.
+        """
         deadline = monotonic() + timeout_ms / 1_000
-        while not condition():
+        while not (value := condition()):
             if monotonic() > deadline:
-                raise TimeoutError(f"the condition was not met within {timeout_ms} ms")
+                message = (
+                    f"waited {timeout_ms} ms for {what or describe_condition(condition)}; "
+                    f"the last result was {value!r}"
+                )
+                self._timeline.add(message)
+                raise TimeoutError(message)
             time.sleep(5 * POLL_S)
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
@@ -268,6 +344,8 @@ class ChaosCluster(LocalCluster):
 
         Raises ClusterError.
         """
+        if not self.options.nodes:
+            return
         with exempt_from_faults():
             super().wait_ready(names, timeout_ms)
 
@@ -287,12 +365,15 @@ class ChaosCluster(LocalCluster):
         bypassing: list[int] = []
         try:
             if agent is not None:
+                self._running.remove(self)
                 self._inherited.withdraw()
                 bypassing = self._find_bypassing_clients()
                 self._active.clear()
                 self._publish_rules()
             while self._connections:
                 self._connections.pop().close()
+            while self._disk_checks:
+                self._disk_checks.popitem()[1]()
         finally:
             for member in self._spawned.values():
                 self._send_signal(member, signal.SIGKILL)
@@ -311,10 +392,35 @@ class ChaosCluster(LocalCluster):
             self._bypass_log = BypassLog(self._folder)
             self._inherited = InheritedAgent(self._folder)
             self._agent = Agent(self._rules, CLIENT)
+            self._addresses.clear()
+            self._running.append(self)
             self._publish_rules()
             self._inherited.export()
 
+    def _get_directory_endpoint(self) -> str:
+        if not self.options.nodes:
+            raise ClusterError("a cluster without nodes has no pinfold directory to ask")
+        return self.endpoint
+
+    def _note_stop(self, name: str, verb: str) -> None:
+        self._timeline.add(f"{verb} {name}")
+        self._stopped.add(name)
+        self._update_refusals()
+
+    def _accept_connections(self, name: str) -> None:
+        self._stopped.discard(name)
+        self._update_refusals()
+
+    def _update_refusals(self) -> None:
+        """Make each `address` of a stopped process refuse connections, unless it is cut off."""
+        if self._agent is None:
+            return
+        for source, target, port in self._addresses:
+            is_cut = self._rules.matching_rule_values("cut", source, target)
+            self._agent.set_refusing((source, target, port), target in self._stopped and not is_cut)
+
     def _spawn(self, member: ClusterProcess) -> None:
+        self._timeline.add(f"started {member.name}")
         if member.name in self._members:
             member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.find_free_port()}"
         if member.endpoint:
@@ -324,7 +430,9 @@ class ChaosCluster(LocalCluster):
             super()._spawn(member)
             return
         member.paused = False
-        environment = self.environment(member.name)
+        # Otherwise a killed process would take the end of its log with it.
+        environment = self.environment(member.name) | {"PYTHONUNBUFFERED": "1"}
+        (self.data / member.name).mkdir(exist_ok=True)
         with member.log_file.open("ab") as log:
             member.process = subprocess.Popen(
                 member.arguments,
@@ -355,8 +463,10 @@ class ChaosCluster(LocalCluster):
             self.wait_until(
                 lambda: not member.alive or not probe.describe_connect_failure(member.endpoint),
                 self.options.start_ms,
+                what=f"{member.name} to listen on {member.endpoint}",
             )
             self._check_still_running([member.name])
+        self._accept_connections(member.name)
 
     def _register_process_name(self, name: str) -> None:
         if not re.fullmatch(r"\w[\w.-]{0,127}", name):
@@ -386,7 +496,9 @@ class ChaosCluster(LocalCluster):
         pairs = {(source, target) for source in sources for target in targets}
         if not one_way:
             pairs |= {(target, source) for source, target in pairs}
-        return self._inject_rules([Rule(kind, *pair, value) for pair in sorted(pairs)])
+        link = f"{', '.join(sources)} {'->' if one_way else '<->'} {', '.join(targets)}"
+        rules = [Rule(kind, *pair, value) for pair in sorted(pairs)]
+        return self._inject_rules(_describe_fault(kind, link, value), rules)
 
     def _inject_storage_fault(
         self, kind: str, name: str, seen_by: Names, value: float = 0
@@ -398,16 +510,31 @@ class ChaosCluster(LocalCluster):
         folders |= {each: store.path for each, store in self.config.settings.stores.items()}
         folder = folders[_check_known_name(name, folders)]
         target = str(folder.resolve()) if isinstance(folder, Path) else folder
-        if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
-            raise ClusterError(
-                f"storage faults need a running Python process, and {name} is not one: pause it "
-                "instead"
-            )
-        return self._inject_rules(
-            [Rule(kind, source, target, value) for source in self._parse_process_names(seen_by)]
-        )
+        sources = self._parse_process_names(seen_by)
+        for process in {name, *sources} & (self._clients | self._members.keys()):
+            self._require_storage_agent(process)
+        if name in self._spawned:
+            refuse_sqlite_files(name, self.data / name)
+        rules = [Rule(kind, source, target, value) for source in sources]
+        subject = name if sources == [ANY] else f"{name}, seen by {', '.join(sources)}"
+        fault = self._inject_rules(_describe_fault(kind, subject, value), rules)
+        if name in self._spawned:
+            agent_folder = self._folder / "agents" / name
+            check = partial(check_disk_was_reached, name, self.data / name, agent_folder)
+            self._disk_checks[fault._heal] = check
+        return fault
 
-    def _inject_rules(self, rules: list[Rule], undo: Callable[[], object] = bool) -> InjectedFault:
+    def _require_storage_agent(self, name: str) -> None:
+        is_server = name in self.nodes or name in self.directories
+        if not (is_server or (self._folder / "agents" / name / "installed").exists()):
+            raise ClusterError(
+                f"storage faults need a running Python process that the cluster has named, and "
+                f"{name} is not one: pause it instead"
+            )
+
+    def _inject_rules(
+        self, description: str, rules: list[Rule], undo: Callable[[], object] = bool
+    ) -> InjectedFault:
         if self._agent is None:
             raise ClusterError("the cluster is not running")
 
@@ -417,7 +544,10 @@ class ChaosCluster(LocalCluster):
                 del self._active[heal]
                 undo()
                 self._publish_rules()
+                self._timeline.add(f"ended {description}")
                 _refuse_bypassing_clients(bypassing)
+                if check_disk := self._disk_checks.pop(heal, None):
+                    check_disk()
 
         # The first look forgets the clients that exited before this fault.
         bypassing = self._find_bypassing_clients()
@@ -427,6 +557,7 @@ class ChaosCluster(LocalCluster):
             undo()
             _refuse_bypassing_clients(bypassing)
         self._publish_rules()
+        self._timeline.add(f"began {description}")
         return InjectedFault(heal)
 
     def _list_active_rules(self) -> list[Rule]:
@@ -441,6 +572,16 @@ class ChaosCluster(LocalCluster):
     def _publish_rules(self) -> None:
         # The agents relay only the connections to published ports.
         self._rules.publish(self._list_active_rules(), {} if self._shared_memory else self._ports)
+        self._update_refusals()
+
+
+def list_running_clusters() -> list[ChaosCluster]:
+    return list(ChaosCluster._running)
+
+
+def _describe_fault(kind: str, subject: str, value: float) -> str:
+    amount = f"{value:g} bytes/s" if kind == "bandwidth" else f"{value * 1_000:g} ms"
+    return f"{FAULT_NAMES.get(kind, kind)}: {subject}" + (f" ({amount})" if value else "")
 
 
 def _refuse_bypassing_clients(pids: list[int]) -> None:

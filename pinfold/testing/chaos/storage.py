@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import wraps
+from pathlib import Path
 from typing import Any, Final
 
 from pinfold.backends.base import StoreFull
@@ -50,6 +51,19 @@ class StorageFaults:
     def __init__(self, rules: Rules, name: str) -> None:
         self._rules = rules
         self._name = name
+        self._unused_disk: tuple[Path, Path] | None = None
+
+    def report_first_use(self, disk: Path, marker: Path) -> None:
+        """Create `marker` once a wrapped call reads or writes a file in `disk`."""
+        self._unused_disk = disk, marker
+
+    def _note_use(self, call: str, file: Any) -> None:
+        if (unused := self._unused_disk) and (call in WRITE_CALLS or "read" in call):
+            disk, marker = unused
+            with suppress(OSError, TypeError):
+                if Path(_find_path(file)).is_relative_to(disk):
+                    self._unused_disk = None
+                    marker.touch()
 
     def install(self) -> None:
         for call in (*DATA_CALLS, *METADATA_CALLS):
@@ -97,6 +111,7 @@ class StorageFaults:
         return call_with_faults
 
     def _apply_faults(self, call: str, file: Any) -> None:
+        self._note_use(call, file)
         started = monotonic()
         while True:
             version = self._rules.version
@@ -121,12 +136,12 @@ class StorageFaults:
         ]
         if rules:
             with suppress(OSError, TypeError):  # the wrapped call will raise the same error
-                path = (
-                    os.readlink(f"/proc/self/fd/{file}")
-                    if isinstance(file, int)
-                    else file
-                    if str(file).startswith("s3://")
-                    else os.path.abspath(os.fsdecode(file))
-                )
+                path = _find_path(file)
                 return [rule for rule in rules if f"{path}/".startswith(f"{rule.target}/")]
         return []
+
+
+def _find_path(file: Any) -> str:
+    if isinstance(file, int):
+        return os.readlink(f"/proc/self/fd/{file}")
+    return str(file) if str(file).startswith("s3://") else os.path.abspath(os.fsdecode(file))
