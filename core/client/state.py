@@ -436,7 +436,7 @@ class ClientState:
     open_writes: dict[CopyId, int] = soft(dict)
     """The deadlines of the unsealed streaming writes, which would end with the session."""
     aborted_writes: tuple[CopyId, ...] = soft(())
-    """The latest writes that this client has aborted. The directory learns of that a little later."""
+    """The latest writes that this client has aborted. The directory learns of that later."""
     lost_holds: tuple[HoldId, ...] = soft(())
     """Holds that the directory ended or that ended with their session, newest last.
 

@@ -76,7 +76,8 @@ def test_write_succeeds_after_a_cancellation_at_any_message(first, retry, is_oth
                 await retry(host, second, key)
                 assert list((await second.get_cache(key)).data) == [BLOCK]
                 if has_ended:
-                    return deliveries
+                    break
+            return deliveries
 
     assert asyncio.run(main()) > 3
 

@@ -93,7 +93,7 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         ]
     )
     if available < body.copies:
-        detail = f"only {available} nodes can hold a copy: ask for fewer copies, or see the cluster's status"
+        detail = f"only {available} nodes can hold a copy: ask for fewer copies, or add nodes"
         return Refusal("NodeNotReady", detail, check="enough_nodes")
     target = body.target or choose_replica_target(ctx, group, body)
     if not target:

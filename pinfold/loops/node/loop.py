@@ -322,10 +322,8 @@ class NodeLoop:
                 "lease expired and another node has taken this name", incarnation=self._incarnation
             )
         else:
-            self.log.error(
-                f"registration refused: a live node has this name; {NAME_ADVICE}",
-                peer=self._name_holder,
-            )
+            event = f"registration refused: a live node has this name; {NAME_ADVICE}"
+            self.log.error(event, peer=self._name_holder)
 
     @property
     def next_wakeup_ms(self) -> int | None:
