@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from inspect import iscoroutinefunction
 from typing import Any
 
@@ -53,7 +54,7 @@ class _RecordStore:
     def __init__(self, store: Any) -> None:
         from pinfold.backends.metadata.records import RecordCodec  # needs msgspec
 
-        self._store = store
+        self.store = store
         self._codec = RecordCodec(RECORD_TYPES, versions=FORMAT)
 
     def fence(self, term: int) -> None:
@@ -61,13 +62,21 @@ class _RecordStore:
 
     def load(self) -> dict[str, dict[Any, Any]]:
         tables: dict[str, dict[Any, Any]] = {}
-        for table, key, record in self._codec.decode(sorted(self._store.items())):
+        for table, key, record in self._codec.decode(sorted(self.store.items())):
             tables.setdefault(table, {})[key] = record
         return tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        self._store.write(self._codec.encode_writes(writes))
+        token = COMMITTING.set(self)
+        try:
+            self.store.write(self._codec.encode_writes(writes))
+        finally:
+            COMMITTING.reset(token)
         return Outcome.DONE
+
+
+COMMITTING = ContextVar[_RecordStore]("committing")
+"""The caller of the host's `write`. Through it, `EmbeddingSuite` interrupts a later commit."""
 
 
 class DirectoryEndpoint(Endpoint):

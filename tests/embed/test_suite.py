@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import sqlite3
 import subprocess
 import sys
 from contextlib import suppress
@@ -14,7 +15,7 @@ from typing import Any
 import pytest
 
 from pinfold.core.driver import Driver
-from pinfold.embed import DictStore, DirectoryEndpoint
+from pinfold.embed import DictStore, DirectoryEndpoint, NodeEndpoint, serve
 from pinfold.testing import CommitFault, EmbeddingSuite
 from tests.support.embed_hosts import ROOT, AsyncHost, HookedStore
 
@@ -158,6 +159,158 @@ def test_suite_fails_store_that_loses_writes(host: Any, message: str) -> None:
     host.connect = partial(host.connect, timeout_ms=2_000)
     with pytest.raises(AssertionError, match=message):
         run_suite(host, timeout_ms=5_000)
+
+
+class TruncatingHost(AsyncHost):
+    def send(self, address, data):
+        super().send(address, data[:65_536])
+
+
+class WaitingHost(AsyncHost):
+    """Its `send` waits until the peer runs."""
+
+    async def send(self, address, data):
+        while address not in self.endpoints or self.endpoints[address].stopped:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        super().send(address, data)
+
+
+class RaisingHost(AsyncHost):
+    def send(self, address, data):
+        if address in self.endpoints and self.endpoints[address].stopped:
+            raise RuntimeError(address)
+        super().send(address, data)
+
+
+class SqliteHost(AsyncHost):
+    """A correct host, whose store serializes its rows."""
+
+    class Store(HookedStore):
+        def __init__(self):
+            self.db = sqlite3.connect(":memory:", check_same_thread=False)
+            self.db.execute("CREATE TABLE records (key BLOB PRIMARY KEY, value BLOB)")
+
+        def items(self):
+            return self.db.execute("SELECT * FROM records WHERE value NOT NULL").fetchall()
+
+        def write(self, rows):
+            self.before_write()
+            self.commit(list(rows.items()))
+
+        def commit(self, rows):
+            with self.db:
+                self.db.executemany("REPLACE INTO records VALUES (?, ?)", rows)
+
+    def __init__(self):
+        super().__init__()
+        self.store = self.Store()
+
+
+class RowByRowHost(SqliteHost):
+    class Store(SqliteHost.Store):
+        def commit(self, rows):
+            for row in sorted(rows, key=lambda row: row[0]):
+                super().commit([row])
+
+
+class DeleteFirstHost(SqliteHost):
+    class Store(SqliteHost.Store):
+        def commit(self, rows):
+            super().commit([(key, None) for key, _ in rows])
+            super().commit(rows)
+
+
+class RowByRowInMemoryHost(SqliteHost):
+    class Store(HookedStore):
+        def write(self, rows):
+            for key, value in rows.items():
+                super().write({key: value})
+
+
+class NoReplacementHost(AsyncHost):
+    """It never starts a second endpoint of a node."""
+
+    async def start(self, name, fault=None):
+        if name == "directory" or name not in self.endpoints:
+            await super().start(name, fault)
+
+
+class TwoDirectoriesHost(AsyncHost):
+    """It leaves the old directory running, unless that has failed."""
+
+    async def kill(self, name):
+        if name != "directory":
+            await super().kill(name)
+
+    def launch(self, endpoint):
+        self.endpoints[endpoint.address] = endpoint
+        task = self.tasks[endpoint.address] = asyncio.create_task(serve(endpoint, self.send))
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return endpoint
+
+
+class BackupHost(AsyncHost):
+    """It restarts the directory from a copy of the store that is three commits old."""
+
+    class Store(HookedStore):
+        backups = ()
+
+        def write(self, rows):
+            super().write(rows)
+            self.backups = (*self.backups[-3:], dict(self))
+
+    def __init__(self):
+        super().__init__()
+        self.store = self.Store()
+
+    def make_directory(self):
+        if self.store.backups:
+            self.store.clear()
+            self.store.update(self.store.backups[0])
+        return super().make_directory()
+
+
+class SharedPoolHost(AsyncHost):
+    def __init__(self):
+        super().__init__()
+        self.pool = bytearray(self.pool_bytes)
+
+    async def start(self, name, fault=None):
+        if name == "directory":
+            await super().start(name, fault)
+        else:
+            self.launch(NodeEndpoint(name, self.pool))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("host", "duty"),
+    [
+        (TruncatingHost, 1),
+        (WaitingHost, 2),
+        (RaisingHost, 2),
+        (RowByRowHost, 3),
+        (DeleteFirstHost, 3),
+        (RowByRowInMemoryHost, 3),
+        (NoReplacementHost, 4),
+        (TwoDirectoriesHost, 5),
+        (BackupHost, 6),
+        (SharedPoolHost, 7),
+    ],
+)
+def test_suite_names_the_duty_that_a_host_breaks(host, duty):
+    host = host()
+    host.connect = partial(host.connect, timeout_ms=3_000)
+    with pytest.raises(AssertionError, match=f"Check duty {duty}:") as raised:
+        run_suite(host, timeout_ms=12_000)
+    if duty != 6:  # a store that loses writes has the same symptoms
+        assert str(raised.value).count("Check duty") == 1
+
+
+@pytest.mark.slow
+def test_suite_passes_host_with_an_atomic_store(caplog):
+    run_suite(SqliteHost())
+    assert "injected failure in the middle of a commit" in caplog.text
 
 
 def test_suite_fails_host_that_returns_a_flipped_bit() -> None:
