@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from difflib import ndiff
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +29,13 @@ from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesso
     is_flag=True,
     help="Verify that each lesson fails with its bug and passes without it.",
 )
+@click.option(
+    "--diagram", is_flag=True, help="Print the counterexample as a Mermaid sequence diagram."
+)
 @pass_cli
-def run_learn_command(cli: CliContext, number: int | None, broken: bool, check: bool) -> int:
+def run_learn_command(
+    cli: CliContext, number: int | None, broken: bool, check: bool, diagram: bool
+) -> int:
     """Learn the protocol by introducing bugs.
 
     Without a number, lists the lessons. With a number, shows the edit to make and model-checks the
@@ -41,8 +45,10 @@ def run_learn_command(cli: CliContext, number: int | None, broken: bool, check: 
     if check:
         return _verify_lessons(cli, LESSONS if number is None else LESSONS[number : number + 1])
     if number is None:
-        if broken:
-            raise click.UsageError("--broken requires a lesson number")
+        if broken or diagram:
+            raise click.UsageError(
+                f"--{'broken' if broken else 'diagram'} requires a lesson number"
+            )
         cli.print_result([_describe_lesson(lesson) for lesson in LESSONS], _format_lesson_list)
         return 0
     lesson = LESSONS[number]
@@ -50,24 +56,27 @@ def run_learn_command(cli: CliContext, number: int | None, broken: bool, check: 
     results = (
         lessons.check_lesson_in_temp_package(lesson)
         if broken
-        else [lessons.model_check_lesson_world(world) for world in lesson.worlds]
+        else lessons.check_lesson_code(lesson, code_status)
     )
     document = _describe_lesson(lesson) | {
         "standing": code_status,
         "line": line,
         "seen": [asdict(result) for result in results],
     }
-    cli.print_result(
-        document,
-        lambda: split_lines(
-            [
-                *_format_task(lesson, line),
-                "",
-                *_format_verdict(lesson, code_status, results, broken),
-            ]
-        ),
-    )
-    return int(CheckOutcome[results[0].outcome])
+    decisive = _find_decisive_result(results)
+    lines = [
+        *_format_task(lesson, line),
+        "",
+        *_format_verdict(lesson, code_status, results, broken),
+    ]
+    if diagram and decisive.diagram:
+        lines = decisive.diagram
+    cli.print_result(document, lambda: split_lines(lines))
+    return int(CheckOutcome[decisive.outcome])
+
+
+def _find_decisive_result(results: list[LessonResult]) -> LessonResult:
+    return next((result for result in results if not result.passed), results[0])
 
 
 def _describe_lesson(lesson: Lesson) -> dict[str, Any]:
@@ -93,22 +102,18 @@ def _format_lesson_list() -> list[str]:
 
 
 def _format_task(lesson: Lesson, line: int) -> list[str]:
-    """Format a lesson's task: the location of the edit, and the edit as a diff."""
+    """Format a lesson's task: the location of the edit, and the code with the bug."""
     path = (lessons.package_folder() / lesson.file).resolve()
     display_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
-    changes = [
-        diff_line.rstrip()
-        for diff_line in ndiff(lesson.right.splitlines(), lesson.wrong.splitlines())
-        if not diff_line.startswith("?")
-    ]
     location = (
         f"{display_path}, line {line}" if line else f"{display_path}, which has been modified"
     )
     return [
         f"Lesson {LESSONS.index(lesson)}: {lesson.title}",
         f"To break: {location}",
+        "Make it read:",
         "",
-        *changes,
+        *lesson.wrong.splitlines(),
     ]
 
 
@@ -117,10 +122,10 @@ def _format_verdict(
 ) -> list[str]:
     """Format the model checker's results for a lesson.
 
-    Show the counterexample of the first configuration, if any, and list the configurations that
+    Show the counterexample of the first configuration that failed, and list the configurations that
     passed.
     """
-    first = results[0]
+    first = _find_decisive_result(results)
     command = f"pinfold learn {LESSONS.index(lesson)}"
     passed_lines = [
         f"World {result.world}: no violation in {result.states:,} states."
@@ -160,6 +165,7 @@ def _format_verdict(
         *copies,
         "",
         *passed_lines,
+        f"Hint: {lesson.hint}",
         closing_line,
     ]
 

@@ -1,7 +1,7 @@
-// Opens the built site in a browser and prints what rendered, as JSON: node site.mjs ADDRESS CHROMIUM
+// Opens the built site in a browser and prints what rendered, as JSON: node site.mjs ADDRESS CHROMIUM PAGE...
 import playwright from "../../build/play/node_modules/playwright-core/index.js";
 
-const [address, chromium] = process.argv.slice(2);
+const [address, chromium, ...pages] = process.argv.slice(2);
 const quiet = ["--disable-gpu", "--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"];
 const browser = await playwright.chromium.launch({ executablePath: chromium, args: quiet });
 const seen = { errors: [], diagrams: {} };
@@ -13,7 +13,7 @@ try {
     seen.errors.push(`external request: ${route.request().url()}`);
     return route.abort();
   });
-  for (const name of ["docs/architecture", "specs/lifecycle"]) {
+  for (const name of pages) {
     await page.goto(`${address}${name}.html`);
     // The theme replaces a diagram's source with a div once Mermaid has drawn it.
     await page.waitForFunction(() => !/sequenceDiagram|stateDiagram/.test(document.querySelector("article").textContent));

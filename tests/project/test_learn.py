@@ -21,11 +21,12 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.verify.checker.search import CheckOutcome, explore
-from pinfold.verify.course import toy_machine
+from pinfold.verify.course import diagrams, toy_machine
 from pinfold.verify.course.lessons import (
     LESSONS,
     Lesson,
     detect_whether_lesson_code_is_edited,
+    model_check_lesson_world,
     package_folder,
 )
 from tests.support import precondition_page
@@ -61,12 +62,12 @@ def test_lesson_page_shows_the_real_code_change_and_counterexample(
     assert text.count('<details markdown="1">') == 1
     assert f"pinfold learn {LESSONS.index(lesson)}" in text
     (edit,) = code_blocks(text, "diff")
-    old, new = (
+    new, old = (  # the page's diff is the repair
         "".join(line[1:] for line in edit.splitlines(True) if line[0] in kept)
         for kept in ("- ", "+ ")
     )
-    if lesson.name == "8_lock":  # the page starts with the bug, and its edit is the fix
-        old, new = (text.strip() for text in (new, old))
+    if lesson.name == "8_lock":
+        old, new = (text.strip() for text in (old, new))
     assert old in lesson.right or lesson.right.strip() in old
     assert new in lesson.wrong or lesson.wrong.strip() in new
     page_lines = [
@@ -90,6 +91,88 @@ def test_lesson_page_shows_the_real_code_change_and_counterexample(
     assert positions == sorted(positions)
 
 
+@pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
+def test_lesson_has_one_current_diagram_and_hides_its_repair(lesson, learn_check_output_by_lesson):
+    text = read_lesson_page(lesson)
+    assert len(code_blocks(text, "mermaid")) == 1
+    if lesson.name in diagrams.TABLE_PARTS:
+        assert diagrams.update_page_diagram(lesson.name, text) == text, "run `make reference`"
+    visible = re.sub(r"<details.*</details>", "", text, flags=re.DOTALL)
+    assert lesson.hint in visible
+    assert "```diff" not in visible
+    for line in set(lesson.right.splitlines()) - set(lesson.wrong.splitlines()):
+        assert line.strip() not in visible
+    counterexample = learn_check_output_by_lesson[lesson.name]["broken"]["diagram"]
+    assert counterexample[0] == "sequenceDiagram"
+    assert any("->>" in line for line in counterexample)
+
+
+def test_learn_prints_a_hint_or_a_diagram_but_not_the_repair(capsys):
+    assert main(["learn", "8", "--broken"]) == 12
+    output = capsys.readouterr().out
+    assert LESSONS[8].hint in output
+    assert LESSONS[8].right not in output
+    assert main(["learn", "8", "--broken", "--diagram"]) == 12
+    assert "    a->>lock: writes\n    Note over lock: no_stale_write" in capsys.readouterr().out
+
+
+RETIRE = "with_role(other, RETIRING, facts.grace_due)"
+COMMIT_ALL = "self._commit_writes([write for ready in buffered for write in ready.persist])"
+PARTIAL_REPAIRS = [
+    (0, RETIRE, "with_role(other, FREEING)"),
+    (0, " if other.role is AUTHORITATIVE else other", ""),
+    (1, "record.writer == who", "record.writer"),
+    (1, "record.writer == who", "who == 'a'"),
+    (2, "EVICTING if facts.others else EVICTED", "EVICTING"),
+    (2, "facts.others", "facts.others > 1"),
+    (3, "== 0", "!= 1"),
+    (3, "facts.readable_pins == 0", "False"),
+    (4, RETIRE, "with_role(other, RETIRING)"),
+    (4, " if other.role is AUTHORITATIVE else other", ""),
+    (5, " or node.incarnation != incarnation", ""),
+    (5, " or not node.alive", ""),
+    (5, "!= incarnation", "< incarnation"),
+    (6, COMMIT_ALL, "self._commit_writes(list(buffered[0].persist))"),
+    (6, COMMIT_ALL, "self._commit_writes(list(buffered[-1].persist))"),
+    (6, COMMIT_ALL, f"[self._emit_outputs(r.send, (), ()) for r in buffered]; {COMMIT_ALL}"),
+    (7, "== 0", "!= 1"),
+    (7, "facts.refs", "facts.readable_pins"),
+    (8, "max(", "min("),
+    (8, "self.tokens[client] >= max(self.written, default=0)", "False"),
+]
+
+
+@pytest.fixture(scope="module")
+def package_copy(tmp_path_factory):
+    return shutil.copytree(package_folder(), tmp_path_factory.mktemp("learn") / "pinfold")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "old", "new"), PARTIAL_REPAIRS)
+def test_lesson_rejects_a_partial_repair(package_copy, number, old, new):
+    lesson = LESSONS[number]
+    assert old in lesson.right
+    edited = package_copy / lesson.file
+    shipped = edited.read_text(encoding="utf-8")
+    edited.write_text(shipped.replace(lesson.right, lesson.right.replace(old, new)), "utf-8")
+    run = subprocess.run(
+        [sys.executable, "-m", "pinfold", "learn", str(number)],
+        cwd=package_copy.parent,
+        env={**os.environ, "PYTHONPATH": str(package_copy.parent)},
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
+    edited.write_text(shipped, encoding="utf-8")
+    assert run.returncode in (11, 12, 13), run.stdout + run.stderr
+
+
+@pytest.mark.parametrize("world", sorted({w for lesson in LESSONS for w in lesson.repair_worlds}))
+def test_correct_code_passes_the_worlds_that_check_a_repair(world):
+    assert model_check_lesson_world(world).passed
+
+
 def test_lesson_0_table_matches_model_checker_steps(
     learn_check_output_by_lesson: dict[str, Any],
 ) -> None:
@@ -111,7 +194,9 @@ def test_lesson_1_code_runs_and_quotes_real_source() -> None:
     source = [
         line.strip() for line in Path(toy_machine.__file__).read_text(encoding="utf-8").splitlines()
     ]
-    assert [line for line in shown if line.strip() not in source] == []
+    assert [line for line in shown if line.strip() not in source] == [
+        '    elif event.what == "end" and ...:'
+    ]
 
 
 def test_late_write_deadlocks_the_toy_state_machine_of_lesson_1(

@@ -21,6 +21,7 @@ from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.state_view import build_state_view, take_step
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world
+from pinfold.verify.course.lessons import LESSONS
 from pinfold.verify.simulator import simulate
 
 HERE = Path(__file__).resolve().parents[1]
@@ -112,7 +113,7 @@ def test_playground_can_step_share_state_by_url_and_find_a_violation(address: st
     assert result["errors"] == []
     assert len(result["story"]) == 5
     assert result["again"] == result["story"]
-    assert "USE-1: copy e3 would be freed under a hold" in result["broken"]
+    assert "USE-1: the copy of epoch 3 would be freed under a hold" in result["broken"]
     assert result["verdict"].startswith("7 steps to the violation")
     assert len(result["way"]) == 6
     assert not result["too_wide"]
@@ -127,9 +128,10 @@ def test_playground_can_step_share_state_by_url_and_find_a_violation(address: st
 @pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
 @pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
 def test_site_renders_diagrams_and_lesson_answers_offline(address):
-    seen = run_nodejs_script("site.mjs", address, str(shutil.which("chromium")))
+    pages = ["docs/architecture", "specs/lifecycle"]
+    pages += [f"docs/learn/{lesson.name}" for lesson in LESSONS]
+    seen = run_nodejs_script("site.mjs", address, str(shutil.which("chromium")), *pages)
     assert seen["errors"] == []
-    pages = ("docs/architecture", "specs/lifecycle")
     assert seen["diagrams"] == {
         page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages
     }

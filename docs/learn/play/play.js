@@ -27,12 +27,10 @@ function makeElement(tag, attributes = {}, ...children) {
   return element;
 }
 
-const ROLES = {
-  INCOMING: "incoming", AUTHORITATIVE: "authoritative", REPLICA: "replica", RETIRING: "retiring", FREEING: "freeing",
-};
+// The page shows the lessons' names of states and roles, and explains a state in its tooltip.
 const STATES = {
-  WRITING: "is being written", LOCAL: "is readable", MIGRATING_OUT: "is readable and migrating", REMOTE: "is in a shared store",
-  MIGRATING_IN: "is readable and migrating", EVICTING: "is being evicted", EVICTED: "is evicted",
+  WRITING: "being written", LOCAL: "readable on a node", MIGRATING_OUT: "on a node, being copied elsewhere", REMOTE: "in a shared store",
+  MIGRATING_IN: "in a shared store, being copied to a node", EVICTING: "being deleted", EVICTED: "without data",
 };
 
 // A copy's color and number both show the epoch in which it was created.
@@ -40,7 +38,7 @@ const epochOf = (copy) => Number(copy.split(".")[1]);
 function renderCopy(copy, label, holds = []) {
   const epoch = epochOf(copy);
   const pins = holds.map((hold) => makeElement("span", { class: "pin", title: "a pin" }, `pinned by ${hold.client || "a client"}`));
-  return makeElement("span", { class: "copy", style: `--hue: ${(epoch * 67) % 360}`, title: copy }, makeElement("b", {}, `e${epoch}`), ` ${label}`, ...pins);
+  return makeElement("span", { class: "copy", style: `--hue: ${(epoch * 67) % 360}`, title: copy }, makeElement("b", {}, `epoch ${epoch}`), ` ${label}`, ...pins);
 }
 
 function renderMessages(to) {
@@ -55,7 +53,7 @@ const renderProcess = (kind, name, up, ...children) =>
   makeElement("article", { class: `party ${kind}${up ? "" : " down"}` }, makeElement("h3", {}, makeElement("small", {}, `${kind} `), name, up ? "" : " (down)"), ...children);
 
 // Replaces copy and hold IDs in a text with the labels that the diagram uses.
-const shortenIds = (text) => text.replace(/\bc\d+\.(\d+)\.\d+/g, "copy e$1").replace(/\bh\d+\.\d+\.\d+/g, "a hold");
+const shortenIds = (text) => text.replace(/\bc\d+\.(\d+)\.\d+/g, "the copy of epoch $1").replace(/\bh\d+\.\d+\.\d+/g, "a hold");
 
 // Renders the backticked names in the state machines' docstrings as code.
 const renderCodeSpans = (text) => text.split("`").map((part, at) => (at % 2 ? makeElement("code", {}, part) : part));
@@ -66,11 +64,12 @@ function renderDirectory() {
   const records = Object.entries(groups).map(([name, group]) => {
     const copies = Object.entries(group.copies).map(([copy, each]) => {
       const pins = held.filter((hold) => hold.copy === copy);
-      return makeElement("li", {}, renderCopy(copy, `${each.at}: ${ROLES[each.role]}${each.absent ? ", absent" : ""}`, pins));
+      return makeElement("li", {}, renderCopy(copy, `${each.at}: ${each.role}${each.absent ? ", absent" : ""}`, pins));
     });
     const refs = held.filter((hold) => hold.kind === "REF" && hold.group === name).map((hold) => ` Ref of ${hold.client}.`);
-    const label = `${STATES[group.state]}${group.leaving ? ", with eviction deferred" : ""}.${refs.join("")}`;
-    return makeElement("div", { class: "record" }, makeElement("strong", {}, `group ${name}`), ` ${label}`, makeElement("ul", {}, ...copies));
+    const state = makeElement("code", { title: STATES[group.state] }, group.state);
+    const label = `${group.leaving ? ", with eviction deferred" : ""}.${refs.join("")}`;
+    return makeElement("div", { class: "record" }, makeElement("strong", {}, `group ${name}`), " is ", state, label, makeElement("ul", {}, ...copies));
   });
   return renderProcess("directory", "", up, makeElement("p", { class: "hint" }, "metadata server"), ...records, ...renderMessages("directory"));
 }

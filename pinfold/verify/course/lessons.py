@@ -19,14 +19,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from attrs import define
+from attrs import define, field
 
 from pinfold.core.errors import WorldError
 from pinfold.system.clock import perf_counter
+from pinfold.verify.checker.counterexample import format_mermaid
 from pinfold.verify.checker.search import CheckOutcome, Explorable, explore
 from pinfold.verify.checker.state_view import format_step_summary
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, parse_world
+from pinfold.verify.course.batched_shelf import BatchedShelfWorld
+from pinfold.verify.course.diagrams import format_steps_as_sequence
 from pinfold.verify.course.toy_machine import ShelfWorld
 from pinfold.verify.machines import check_module
 
@@ -34,9 +37,16 @@ TRANSITIONS_FILE: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
 """The name of the toy world of lessons 1 and 6, which `toy_machine.py` defines in Python."""
 
+BATCHED_SHELF: Final = "batched_shelf"
+SHELVES: Final = {SHELF: ShelfWorld, BATCHED_SHELF: BatchedShelfWorld}
+CLIENTS: Final = ("a", "b")
+"""The clients of the shelf and of the lock."""
 LOCK: Final = "pinfold.verify.course.lease_lock:machine"
 
 READER: Final = "moved_while_read"
+TWO_HOLDERS: Final = "two_holders"
+RETURNING: Final = "node_returns"
+REPLICATED: Final = "replica_beside_move"
 OWN: Final = {
     READER: """
 about = "A group moves from a node to a shared store while a client reads it."
@@ -49,7 +59,30 @@ s1 = 1
 [clients]
 a = ["pin g", "unpin g"]
 b = ["move g to s1 pinned"]
-"""
+""",
+    TWO_HOLDERS: """
+about = "Two clients hold a group, and one of them evicts it."
+setup = ["create g at n1", "write g", "unpin g"]
+[nodes.n1]
+dram = 1
+[groups.g]
+[clients]
+a = ["pin g | ref g"]
+b = ["pin g | ref g", "evict g"]
+""",
+    RETURNING: """
+about = "A node's lease expires, and it registers again while its old reports are in flight."
+setup = ["create g at n1", "write g", "unpin g"]
+quick_exit = true
+[nodes.n1]
+dram = 1
+[groups.g]
+[clients]
+b = ["evict g"]
+[faults]
+lapse = 1
+drop = 1
+""",
 }
 """Worlds that only the course uses, in the format of `specs/worlds`."""
 
@@ -63,7 +96,8 @@ class Lesson:
     """A bug for the learner to introduce.
 
     `file`, relative to the package's folder, contains `right` exactly once. When `wrong` replaces
-    it, the first of `worlds` finds a violation and the others do not.
+    it, the first of `worlds` finds a violation and the others do not. A repair must also pass
+    `repair_worlds`, which detect the partial ones.
     """
 
     name: str
@@ -72,6 +106,8 @@ class Lesson:
     right: str
     wrong: str
     worlds: tuple[str, ...]
+    hint: str = ""
+    repair_worlds: tuple[str, ...] = ()
 
 
 @define
@@ -88,6 +124,8 @@ class LessonResult:
     story: list[str]
     states: int
     seconds: float
+    diagram: list[str] = field(factory=list)
+    """The counterexample as a Mermaid sequence diagram."""
 
     @property
     def passed(self) -> bool:
@@ -123,6 +161,9 @@ LESSONS: Final = (
         TRANSITIONS_FILE,
         *_make_edit_that_breaks_copy_retirement("other"),
         ("lost_messages",),
+        "After the commit, the old owner needs a role in which it serves only the readers that "
+        "it already has.",
+        (READER, REPLICATED),
     ),
     Lesson(
         "1_machine",
@@ -131,6 +172,7 @@ LESSONS: Final = (
         'event.what == "end" and record.place is Place.WRITING and record.writer == who:',
         'event.what == "end" and record.place is Place.WRITING:',
         (SHELF,),
+        "The record remembers who started the write.",
     ),
     Lesson(
         "2_life",
@@ -141,6 +183,7 @@ LESSONS: Final = (
         "    state = EVICTED\n    return with_new_epoch(group, facts, state, "
         "reason=facts.reason), copy\n",
         ("lapse_forgotten",),
+        "`facts.others` counts the copies that still exist.",
     ),
     Lesson(
         "3_holds",
@@ -148,6 +191,8 @@ LESSONS: Final = (
         TRANSITIONS_FILE,
         *_make_edit_that_disables_precondition("unpinned", "facts.readable_pins == 0"),
         ("held_group",),
+        "`facts` counts the pins on the group's readable copies.",
+        (TWO_HOLDERS,),
     ),
     Lesson(
         "4_moves",
@@ -157,6 +202,8 @@ LESSONS: Final = (
             "with_role(other, FREEING) if other.role is AUTHORITATIVE else other"
         ),
         (READER,),
+        "One role keeps a copy until its pins have ended and `facts.grace_due` has passed.",
+        (REPLICATED,),
     ),
     Lesson(
         "5_late",
@@ -166,6 +213,8 @@ LESSONS: Final = (
         "        return None\n    return node\n",
         "    if node is None:\n        return None\n    return node\n",
         ("lapse_forgotten",),
+        "A report is stale in two cases: its node has expired, or has registered again since.",
+        (RETURNING,),
     ),
     Lesson(
         "6_crashes",
@@ -174,6 +223,8 @@ LESSONS: Final = (
         _COMMIT + _SEND,
         _SEND + _COMMIT,
         (SHELF,),
+        "No message may leave before all the writes that it depends on are durable.",
+        (BATCHED_SHELF,),
     ),
     Lesson(
         "7_proof",
@@ -181,6 +232,8 @@ LESSONS: Final = (
         TRANSITIONS_FILE,
         *_make_edit_that_disables_precondition("unreferenced", "facts.refs == 0"),
         ("held_group", "lost_messages"),
+        "`facts` counts the group's refs.",
+        (TWO_HOLDERS,),
     ),
     Lesson(
         "8_lock",
@@ -189,6 +242,7 @@ LESSONS: Final = (
         "return client in self.tokens and self.tokens[client] >= max(self.written, default=0)\n",
         "return client in self.tokens\n",
         (LOCK,),
+        "Only the storage sees the writes in order, and each lease has a number.",
     ),
 )
 
@@ -222,16 +276,10 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     if name == LOCK:
-        started = perf_counter()
-        found = check_module(name)
-        invariant = found.what.partition(":")[0] if found.steps else ""
-        seconds = round(perf_counter() - started, 3)
-        return LessonResult(
-            name, found.outcome, invariant, found.what, found.steps, found.states, seconds
-        )
+        return _check_lock()
     world: Explorable
-    if name == SHELF:
-        world = ShelfWorld()
+    if name in SHELVES:
+        world = SHELVES[name]()
         format_step = ShelfWorld().told
     else:
         cluster_world = World(parse_world(name, OWN[name]) if name in OWN else load_world(name))
@@ -239,6 +287,12 @@ def model_check_lesson_world(name: str) -> LessonResult:
         format_step = partial(format_step_summary, cluster_world.participants)
     result = explore(world)
     trace = [format_step(label) for _, label in result.path]
+    if not result.path:
+        diagram = []
+    elif name in SHELVES:
+        diagram = format_steps_as_sequence(trace, CLIENTS, SHELF, result.what)
+    else:
+        diagram = format_mermaid(cluster_world.participants, result)
     return LessonResult(
         name,
         result.outcome.name,
@@ -247,7 +301,31 @@ def model_check_lesson_world(name: str) -> LessonResult:
         trace,
         result.states,
         round(result.seconds, 3),
+        diagram,
     )
+
+
+def _check_lock() -> LessonResult:
+    started = perf_counter()
+    found = check_module(LOCK)
+    outcome = found.outcome
+    what = found.what
+    if found.unfired:  # a storage that refuses a client's writes is safe, but useless
+        outcome = CheckOutcome.LIVENESS.name
+        what = f"these steps are never possible: {', '.join(found.unfired)}"
+    invariant = what.partition(":")[0] if found.steps else ""
+    diagram = format_steps_as_sequence(found.steps, CLIENTS, "lock", what) if found.steps else []
+    seconds = round(perf_counter() - started, 3)
+    return LessonResult(LOCK, outcome, invariant, what, found.steps, found.states, seconds, diagram)
+
+
+def check_lesson_code(lesson: Lesson, status: str) -> list[LessonResult]:
+    """Check the current code. A repair is checked in further worlds, until one fails."""
+    results = list(map(model_check_lesson_world, lesson.worlds))
+    for world in lesson.repair_worlds if status == "changed" else ():
+        if all(result.passed for result in results):
+            results.append(model_check_lesson_world(world))
+    return results
 
 
 _CHECK_SCRIPT: Final = """

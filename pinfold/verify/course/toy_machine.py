@@ -148,7 +148,7 @@ class ShelfWorld:
                     )
             for request in LATE:
                 if state.late and request in SCRIPT[:done]:
-                    record, _ = _handle_request(state.record, Ask(client, request))
+                    record, _ = self.handle(state.record, Ask(client, request))
                     after = evolve(state, record=record, late=state.late - 1)
                     steps.append((after, True, ((f"{client}'s old `{request}` comes again",), ())))
         return steps
@@ -157,7 +157,7 @@ class ShelfWorld:
         self, state: ShelfState, index: int, request: Ask, power_fails: bool = False
     ) -> ShelfState:
         """Return the state after a request. The client advances only if it receives `yes`."""
-        record, replies = _handle_request(state.record, request, power_fails)
+        record, replies = self.handle(state.record, request, power_fails)
         done = list(state.done)
         done[index] += "yes" in replies
         return evolve(state, record=record, done=tuple(done))
@@ -182,16 +182,15 @@ class ShelfWorld:
         """Format a step's label as text."""
         return str(label[0][0])
 
-
-def _handle_request(
-    record: Record, request: Ask, power_fails: bool = False
-) -> tuple[Record, tuple[str, ...]]:
-    """Handle one request in a new process, and return the stored record and the replies."""
-    ports = _FakePorts(record, power_fails)
-    driver = Driver(Shelf(record), store=ports, wire=ports)
-    try:
-        driver.handle(request, 0)
-        driver.flush()
-    except _PowerFailure:
-        pass
-    return ports.record, ports.replies
+    def handle(
+        self, record: Record, request: Ask, power_fails: bool = False
+    ) -> tuple[Record, tuple[str, ...]]:
+        """Handle one request in a new process, and return the stored record and the replies."""
+        ports = _FakePorts(record, power_fails)
+        driver = Driver(Shelf(record), store=ports, wire=ports)
+        try:
+            driver.handle(request, 0)
+            driver.flush()
+        except _PowerFailure:
+            pass
+        return ports.record, ports.replies
