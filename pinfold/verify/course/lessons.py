@@ -73,15 +73,13 @@ b = ["pin g | ref g", "evict g"]
     RETURNING: """
 about = "A node's lease expires, and it registers again while its old reports are in flight."
 setup = ["create g at n1", "write g", "unpin g"]
-quick_exit = true
 [nodes.n1]
 dram = 1
 [groups.g]
 [clients]
-b = ["evict g"]
+a = ["pin g", "guard g", "unpin g", "evict g", "let g"]
 [faults]
 lapse = 1
-drop = 1
 """,
 }
 """Worlds that only the course uses, in the format of `specs/worlds`."""

@@ -78,7 +78,7 @@ def check_stale_node_is_told(step: Step) -> None:
     address: Any = getattr(message, "address", "") or (node and node.address)
     expected = [effects.Send(address, notice)] if address else []
     sent = [send for send in step.ready.send if type(send.message) is not orders.Order]
-    require(sent == expected, "FENCE-1", "{} gets {}", message, sent)
+    require(sent == expected, "FENCE-1", "the stale {} gets {}", message, sent or "no refusal")
 
 
 @on_protocol(reports.Register, reports.Heartbeat, reports.Inventory)
