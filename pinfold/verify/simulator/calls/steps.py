@@ -356,7 +356,6 @@ WEIGHTS: Final[dict[Step, int]] = {
     puts.put_cache: 2,
     puts.submit_puts: 6,
     puts.write_in_layers: 3,
-    tasks.cancel_task_and_retry: 2,
     reads.get_cache: 4,
     reads.get_into: 1,
     reads.view: 1,
@@ -384,6 +383,7 @@ WEIGHTS: Final[dict[Step, int]] = {
     bring_chain: 2,
     drain: 1,
     reconnect: 1,
+    tasks.cancel_task_and_retry: 2,
     inject_fault: 7,
     recover: 3,
 }
