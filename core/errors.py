@@ -149,7 +149,9 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
     "StaleReport": ReasonInfo(True, _NEVER, 5, "the report refers to an outdated copy or decision"),
     "StaleMove": ReasonInfo(True, _NEVER, 5, "that migration has already ended"),
     "MoveInProgress": ReasonInfo(True, _AFTER, 1, "the group is migrating"),
-    "MoveTooSoon": ReasonInfo(True, _AFTER, 1, "the group is in backoff after a failed migration"),
+    "MoveTooSoon": ReasonInfo(
+        True, _AFTER, 1, "too little time has passed since the group's last migration"
+    ),
     "AlreadyThere": ReasonInfo(True, _NEVER, 6, "the target already has a copy"),
     "AlreadyEvicting": ReasonInfo(True, _NEVER, 6, "the group is being evicted"),
     "Recompute": ReasonInfo(
@@ -229,7 +231,7 @@ class Refusal:
     """Why a call failed.
 
     `check` is the failed check, `row` the transition, and `holder` the blocking hold, guard or
-    move.
+    move. The first two name internals, and are left out of the text.
     """
 
     reason: RefusalReason
@@ -252,9 +254,8 @@ class Refusal:
 
     def __str__(self) -> str:
         parts = [self.reason, self.detail or self.info.meaning]
-        for label, value in (("row", self.row), ("check", self.check), ("holder", self.holder)):
-            if value:
-                parts.append(f"{label} {value}")
+        if self.holder:
+            parts.append(f"holder {self.holder}")
         return "; ".join(parts)
 
 

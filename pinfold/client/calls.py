@@ -92,7 +92,7 @@ def list_blocks(items: Iterable[T]) -> tuple[T, ...]:
     """Collect one item per block. Raises CallFailed if no message could list them all."""
     listed = tuple(islice(items, LIMITS.head_bytes_max + 1))
     if len(listed) > LIMITS.head_bytes_max:
-        detail = "the number of blocks is far above `directory.group_blocks_max`"
+        detail = "the number of blocks is far above the directory's `group_blocks_max`"
         raise CallFailed(Failed(Refusal("TooLarge", detail), definite=True))
     return listed
 
@@ -368,6 +368,11 @@ def make_long_poll_request(
         commands.Await(CLIENT_PLACEHOLDER, "", want, to_group_id(group), copy, NodeName(node)),
         answers.Awaited,
     )
+
+
+def make_describe_request(group: Group) -> Request[answers.Described]:
+    query = commands.Describe(CLIENT_PLACEHOLDER, "", to_group_id(group))
+    return make_query_request(query, answers.Described)
 
 
 def make_node_status_request(address: str) -> Request[NodeStatus]:
