@@ -77,10 +77,8 @@ def _name_backend(module: Any) -> str:
     if module is None:
         return ""
     backend = module.get_attn_backend()
-    try:
-        return str(backend.get_name())
-    except NotImplementedError:
-        return str(backend.__name__)
+    has_no_name = getattr(backend.get_name, "__isabstractmethod__", False)
+    return str(backend.__name__ if has_no_name else backend.get_name())
 
 
 def _count_replicas(config: Any, spec: Any, head_replicas: int) -> int:
