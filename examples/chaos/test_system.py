@@ -22,16 +22,22 @@ def chaos_options():
     return ClusterOptions(nodes=(), stores=())  # none of pinfold's own servers
 
 
-def find_free_ports(names):
+@pytest.fixture
+def ports():
+    """Reserve a port for each process, so that no other socket takes it during a restart."""
     with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in names]
-        return {name: each.getsockname()[1] for name, each in zip(names, listeners, strict=True)}
+        reserved = {}
+        for name in [*SERVERS, "client"]:
+            holder = stack.enter_context(socket.socket())
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            holder.bind(("127.0.0.1", 0))  # it does not listen, so the process still can
+            reserved[name] = holder.getsockname()[1]
+        yield reserved
 
 
 @pytest.fixture
-def cache(chaos_cluster):
+def cache(chaos_cluster, ports):
     """Start the system, and yield a client in this process that has stored a prompt on w1."""
-    ports = find_free_ports([*SERVERS, "client"])
     peers = {  # each process reaches the others through the relay, where network faults apply
         source: {
             target: chaos_cluster.address(target, source=source, port=port)

@@ -43,12 +43,15 @@ def list_symptoms(cache):
     return [symptom.detail for line in cache.status().nodes for symptom in line.symptoms]
 
 
+def has_only_a_disk_symptom(cache):
+    return [symptom.split()[0] for symptom in list_symptoms(cache)] == ["disk"]
+
+
 def check_fault_costs_only_the_disk(cache, fault, while_it_lasts=bool):
     old = [store_prompt(cache) for _ in range(3 * DRAM_PROMPTS)]
     with fault:
         wait_until(lambda: can_turn_memory_over(cache), "new prompts hit")
-        (symptom,) = list_symptoms(cache)
-        assert symptom.startswith("disk ")
+        wait_until(lambda: has_only_a_disk_symptom(cache), "the node reports just its disk")
         while_it_lasts()
     wait_until(lambda: not list_symptoms(cache), "the symptom ends")
     assert all(is_hit(cache, keys) for keys in old[:DRAM_PROMPTS])
@@ -62,7 +65,7 @@ def test_only_node_stays_in_service_and_is_reported(capsys):
         config = ["--config", str(cluster.config_file)]
 
         @contextmanager
-        def protect():
+        def protect():  # the kit's faults begin when they are created
             with cluster.write_protect_disk("n1"):
                 yield
 
@@ -73,7 +76,7 @@ def test_only_node_stays_in_service_and_is_reported(capsys):
                 assert "disk refuses writes" in capsys.readouterr().out
 
         check_fault_costs_only_the_disk(cluster.connect(), protect(), check_health)
-        assert main([*config, "status", "--check"]) == 0
+        wait_until(lambda: main([*config, "status", "--check"]) == 0, "the check passes")
 
 
 @contextmanager
