@@ -6,30 +6,32 @@ the worker builds and reads with little of its GIL.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
-from attrs import fields_dict
+from msgspec.msgpack import Decoder, encode
 
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Failed
+from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.engines.chunks import LOG, Chunks
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.loops.client.loop import CallFailed
 
-PackedRoute = tuple[Any, ...]
-"""A route as a tuple, which takes much less time to send to another process than an object."""
-Row = tuple[bytes, int, slice, PackedRoute | None, bytes | None]
-"""A shard's chunk and number, its bytes in the window, its route, and its chunk's predecessor."""
-_list_route_fields: Final = attrgetter(*fields_dict(Route))
+PackedRoute = bytes
+"""An encoded route, which passes from the scheduler through the worker at almost no cost."""
+Row = tuple[bytes, int, tuple[int, int], PackedRoute | None, bytes | None]
+"""A shard's chunk and number, its range in the window, its route, and its chunk's predecessor."""
+Failure = tuple[str, str, bool]
+"""A failed call's reason and detail, and whether it certainly had no effect."""
+_ROUTE_DECODER: Final = Decoder(Route)
 
 
 def pack_route(route: Route) -> PackedRoute:
-    return tuple(_list_route_fields(route))
+    return encode(route)
 
 
 class Batch(NamedTuple):
@@ -43,10 +45,23 @@ class Reply(NamedTuple):
     """The result of a batch, and what has happened on the connection since the last reply."""
 
     is_complete: bool
-    counts: Counter[str]
-    times_us: Counter[str]
-    results: list[list[Failed | None]]
+    counts: dict[str, int]
+    times_us: dict[str, int]
+    results: list[list[Failure | None]]
     """The arguments for `Health.note`, with None for a success."""
+
+
+def _pack_failure(result: object) -> Failure | None:
+    if not isinstance(result, CallFailed):
+        return None
+    return result.refusal.reason, result.refusal.detail, result.definite
+
+
+def unpack_failure(failure: Failure | None) -> CallFailed | None:
+    if failure is None:
+        return None
+    reason, detail, definite = failure
+    return CallFailed(Failed(Refusal(cast("RefusalReason", reason), detail), definite))
 
 
 class _RecordedHealth(Health):
@@ -54,12 +69,10 @@ class _RecordedHealth(Health):
 
     def __init__(self) -> None:
         super().__init__("", LOG)
-        self.results = deque[list[Failed | None]]()
+        self.results = deque[list[Failure | None]]()
 
     def note(self, results: Sequence[object]) -> None:
-        self.results.append(
-            [each.as_result() if isinstance(each, CallFailed) else None for each in results]
-        )
+        self.results.append(list(map(_pack_failure, results)))
 
 
 def take_all(queue: deque[Any]) -> list[Any]:
@@ -92,20 +105,22 @@ class BatchMover:
     def _load(self, batch: Batch) -> list[bool]:
         targets = []
         routes = []
-        for chunk, number, place, route, _ in batch.rows:
-            targets.append((batch.template.make_key(chunk, number), [self._load_memory[place]]))
+        for chunk, number, (start, stop), route, _ in batch.rows:
+            targets.append(
+                (batch.template.make_key(chunk, number), [self._load_memory[start:stop]])
+            )
             if route is not None:
-                routes.append(Route(*route))
+                routes.append(_ROUTE_DECODER.decode(route))
         self._chunks.add_routes(routes)
         return self._chunks.load(targets, batch.timeout_ms)
 
     def _store(self, batch: Batch) -> list[bool]:
         sources = []
-        for chunk, number, place, _, parent in batch.rows:
+        for chunk, number, (start, stop), _, parent in batch.rows:
             key = batch.template.make_key(chunk, number)
             if parent is not None:
                 self._chunks.link([batch.template.make_key(parent, number), key])
-            sources.append((key, [self._store_memory[place]]))
+            sources.append((key, [self._store_memory[start:stop]]))
         return self._chunks.store(sources)
 
     def close(self) -> None:

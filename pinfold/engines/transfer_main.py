@@ -10,7 +10,6 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
-import pickle
 import select
 import signal
 import socket
@@ -19,15 +18,19 @@ import traceback
 from collections import deque
 from contextlib import suppress
 from threading import Thread
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from pinfold.engines.batches import BatchMover, Reply, take_all
+from msgspec.msgpack import Decoder
+
+from pinfold.engines.batches import Batch, BatchMover, Reply, take_all
+from pinfold.engines.framing import encode_frame, read_frame
 from pinfold.system.clock import monotonic
 from pinfold.transport.huge_pages import map_huge_pages
 
 HEARTBEAT: Final = b"\0"
 HEARTBEAT_S: Final = 0.25
 RECORDS_MAX: Final = 1_000
+BATCH_DECODER: Final = Decoder(Batch)
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -59,7 +62,7 @@ class _Server:
         try:
             reader = channel.makefile("rb")
             while reader.peek(1):
-                batch = pickle.load(reader)  # noqa: S301  # only the worker has this socket
+                batch = read_frame(reader, BATCH_DECODER)
                 self.busy_since_s[channel] = monotonic()
                 reply = None
                 error = ""
@@ -68,7 +71,7 @@ class _Server:
                 except Exception:  # noqa: BLE001  # the worker raises it
                     error = traceback.format_exc()
                 del self.busy_since_s[channel]
-                channel.sendall(pickle.dumps(Response(reply, error, take_all(self._logs.records))))
+                channel.sendall(encode_frame(Response(reply, error, take_all(self._logs.records))))
         except BaseException:  # noqa: BLE001
             traceback.print_exc()
             os._exit(1)
@@ -96,7 +99,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[logs], format="%(message)s")
     control = socket.socket(fileno=control_fd)
     with control.makefile("rb") as reader:
-        options, stuck_s = pickle.load(reader)  # noqa: S301
+        options, stuck_s = read_frame(reader, Decoder(tuple[dict[str, Any], float]))
     try:
         mover = BatchMover(options, _map_window(load_fd), _map_window(store_fd))
     except Exception as error:  # noqa: BLE001  # the worker logs it

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pickle
 import socket
 import subprocess
 import sys
@@ -20,7 +19,11 @@ from queue import SimpleQueue
 from threading import Condition, Event, Thread
 from typing import Any, BinaryIO, Final
 
+from msgspec import DecodeError
+from msgspec.msgpack import Decoder
+
 from pinfold.engines.batches import Batch, BatchMover, Reply
+from pinfold.engines.framing import encode_frame, read_frame
 from pinfold.engines.transfer_main import HEARTBEAT, HEARTBEAT_S, Response
 
 PROGRAM: Final = ("-c", "from pinfold.engines.transfer_main import main; main()")
@@ -32,6 +35,7 @@ SILENCE_MARGIN_S: Final = 1.0
 STUCK_S_MIN: Final = 120.0
 STUCK_TIMEOUTS: Final = 10
 """A process with a call that has taken this many timeouts stops sending heartbeats."""
+_RESPONSE_DECODER: Final = Decoder(Response)
 
 
 class StartError(Exception):
@@ -68,7 +72,7 @@ class _Child:
         """Send the options, and wait until the process is connected. Raises StartError."""
         try:
             self._control.settimeout(START_S)
-            self._control.sendall(pickle.dumps(setup))
+            self._control.sendall(encode_frame(setup))
             message = self._control.recv(4_096)
         except OSError as error:
             message = str(error).encode()
@@ -97,12 +101,12 @@ class _Child:
 
     def exchange(self, batch: Batch) -> Response | None:
         """Return None if the process was reaped before it answered."""
-        request = pickle.dumps(batch)
+        request = encode_frame(batch)
         channel, reader = pair = self._channels.get()
         try:
             channel.sendall(request)
-            response: Response = pickle.load(reader)  # noqa: S301  # from our own process
-        except Exception:  # noqa: BLE001  # a message that is cut short can raise anything
+            response = read_frame(reader, _RESPONSE_DECODER)
+        except (OSError, ValueError, DecodeError):  # a closed reader raises ValueError
             self.process.kill()
             self.is_reaped.wait()
             return None

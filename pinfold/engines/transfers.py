@@ -10,14 +10,13 @@ from functools import partial
 from threading import Lock
 from typing import Any, Final
 
-from pinfold.engines.batches import Batch, BatchMover, Row
+from pinfold.engines.batches import Batch, BatchMover, Row, unpack_failure
 from pinfold.engines.chunks import shorten_switch_interval
 from pinfold.engines.health import Health
 from pinfold.engines.jobs import Shard
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.paged import TransferWindow
 from pinfold.engines.transfer_process import TransferProcess
-from pinfold.loops.client.loop import CallFailed
 
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""
@@ -80,7 +79,7 @@ class Transfers:
         described = []
         for shard, row in zip(shards, rows, strict=True):
             start = window.locate(row)
-            place = slice(start, start + self._chunk_bytes[shard.piece.group])
+            place = start, start + self._chunk_bytes[shard.piece.group]
             described.append((shard.chunk, shard.number, place, shard.route, shard.parent))
         return described
 
@@ -92,7 +91,7 @@ class Transfers:
             self._counts.update(reply.counts)
             self._times_us.update(reply.times_us)
         for results in reply.results:
-            self._health.note([failed and CallFailed(failed) for failed in results])
+            self._health.note(list(map(unpack_failure, results)))
         return reply.is_complete
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
