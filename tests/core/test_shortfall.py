@@ -5,6 +5,8 @@ The node reports the shortfall, the directory subtracts it, and successful write
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from attrs import evolve
 
@@ -181,7 +183,7 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     )
     monkeypatch.setattr(probe, "fetch_status", lambda *_: report)
     monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
-    monkeypatch.setattr(probe, "fetch_node_status", lambda *_: None)
+    monkeypatch.setattr(probe, "fetch_node_status", lambda *_: SimpleNamespace(counters=()))
     settings = load({}).settings
     found = {
         finding.what: (finding.verdict, finding.sentence)

@@ -35,6 +35,7 @@ class RecordingWire(list[tuple[str, Any]]):
 
     address = NODE_ADDRESS
     ready_fds = ()
+    socket_problem = ""
     counters = Counters()
     unreachable_events: tuple[events.PeerUnreachable, ...] = ()
     arrived: tuple[tuple[Peer, Any], ...] = ()
