@@ -226,6 +226,7 @@ def test_real_processes_keep_the_promises_of_calls(monkeypatch, seed, victims, o
     if uses_streams:  # only the smallest chunks travel as messages
         monkeypatch.setattr(prompts, "BLOCK_BYTES", STREAMED_BYTES_MIN // 2)
     rng = Rng(seed)
+    streamed_nodes = set()
     with LocalCluster(ClusterOptions(NODES, values=values)) as cluster:
         processes = Processes(cluster, open_connection, victims)
         with closing(Callers(processes, rng)) as callers:
@@ -235,9 +236,11 @@ def test_real_processes_keep_the_promises_of_calls(monkeypatch, seed, victims, o
                 for step, dice in script:
                     if step is not steps.inject_fault:
                         steps.run_step(callers, step, dice)
+                    # A stream ends with its connection, which a later step may replace.
+                    for cache in callers.caches.values() if uses_streams else ():
+                        streamed_nodes.update(cache._loop.machine.state.streamed)
                 steps.run_step(callers, steps.recover, 0)
                 if processes.victims:
                     steps.run_step(callers, steps.inject_fault, 0)
             steps.run_step(callers, steps.release_all, 0)
-            if uses_streams:
-                assert any(cache._loop.machine.state.streamed for cache in callers.caches.values())
+    assert bool(streamed_nodes) == uses_streams
