@@ -71,6 +71,8 @@ def run_learn_command(
     ]
     if diagram and decisive.diagram:
         lines = decisive.diagram
+    elif diagram:
+        lines.append("There is no counterexample to draw.")
     cli.print_result(document, lambda: split_lines(lines))
     return int(CheckOutcome[decisive.outcome])
 

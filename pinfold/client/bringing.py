@@ -25,7 +25,7 @@ from pinfold.core import answers, commands
 from pinfold.core.client.call_lifecycle import extract_refusal
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, Role
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, Key, NodeName, Role
 from pinfold.loops.client.future import CallFailed, check_timeout
 
 GROUPS_MAX: Final = 32
@@ -64,6 +64,8 @@ class ChainTransfer:
             raise TypeError(f"expected the name of one node, got {node!r}")
         if not node:
             raise ValueError("the node's name must not be empty")
+        if isinstance(chain, Key | bytes):
+            raise TypeError("expected a sequence of keys or group IDs, got a single one")
         check_timeout(timeout_ms)
         if timeout_ms < 0:
             raise _make_failure(Refusal("BadRequest", "the timeout must not be negative"))

@@ -96,6 +96,11 @@ def test_bad_node_is_rejected(cache, node, error):
         cache.bring_chain(CHAIN, node)
 
 
+def test_single_key_is_rejected(cache):
+    with pytest.raises(TypeError, match="a sequence of keys"):
+        cache.bring_chain(CHAIN[0], "n1")
+
+
 def test_full_node_evicts_for_the_chain_unless_it_is_pinned():
     with start_threads(bytearray(1 << 20), bytearray(8 * 4_096)) as (cache, *_):
         cache.store_chain(CHAIN[:2], CHUNKS[:2], node="w1")

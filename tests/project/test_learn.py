@@ -114,6 +114,8 @@ def test_learn_prints_a_hint_or_a_diagram_but_not_the_repair(capsys):
     assert LESSONS[8].right not in output
     assert main(["learn", "8", "--broken", "--diagram"]) == 12
     assert "    a->>lock: writes\n    Note over lock: no_stale_write" in capsys.readouterr().out
+    assert main(["learn", "8", "--diagram"]) == 0
+    assert "no counterexample to draw" in capsys.readouterr().out
 
 
 RETIRE = "with_role(other, RETIRING, facts.grace_due)"
