@@ -137,6 +137,7 @@ MOVED: Final = {
         "tiers": "tiering",
         "turn": "context",
     },
+    "pinfold.engines": {"gil_limit": "transfer_process"},
     "pinfold.loops": {
         "answer": "client.future",
         "callers": "streams.callers",
