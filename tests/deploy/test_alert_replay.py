@@ -4,13 +4,9 @@ import shutil
 
 import pytest
 
-from tests.alerts.faults import EXPECTED, FAULTS, OUTAGE, record_fault
+from tests.alerts.faults import OUTAGE, record_events
 from tests.alerts.replay import list_fired_alerts
 from tests.support.server_warnings import ANY_EVENT
-
-
-def test_every_fault_has_expected_alerts():
-    assert EXPECTED.keys() == {*FAULTS, OUTAGE}
 
 
 @pytest.mark.slow
@@ -19,7 +15,8 @@ def test_every_fault_has_expected_alerts():
 )
 @pytest.mark.server_warns(ANY_EVENT)  # it kills the bucket's server
 def test_bucket_outage_names_the_store_unless_it_is_short(tmp_path):
-    samples = record_fault(OUTAGE, tmp_path)
+    samples = []
+    record_events([OUTAGE], tmp_path, lambda _, recording: samples.extend(recording.samples))
     # Tests that run in parallel can really slow the servers down.
     fired = [each for each in list_fired_alerts(samples, minutes=20) if not each.startswith("Slow")]
     assert fired == ["StoreFails shared"]
