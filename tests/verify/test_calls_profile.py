@@ -15,7 +15,7 @@ from pinfold.verify.simulator import RunPlan, make_plan, replay, run_plan, simul
 from pinfold.verify.simulator.calls import execution, puts
 from pinfold.verify.simulator.run import BadLine
 
-SEED_WITH_STREAMS = 5
+SEED_WITH_STREAMS = 13
 
 
 def rerun(command: str) -> int:
