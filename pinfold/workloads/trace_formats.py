@@ -52,7 +52,7 @@ _SPEAKERS: Final = {
 }
 """The roles of ShareGPT's speakers."""
 
-_ORDER_FIELDS: Final = dict.fromkeys(
+_ORDER_FIELDS: Final[dict[str, str]] = dict.fromkeys(
     ("wait_for", "dependencies", "tool_wait_ms", "not_before_ms"),
     "use the original recording, or replace it with a timestamp",
 )

@@ -207,7 +207,7 @@ class Relay:
         while True:
             read_at, data = await direction.chunks.get()
             await self._wait_for_arrival(read_at, connection, direction.path)
-            if data is RESET:
+            if data is None:  # `RESET`
                 raise ConnectionResetError
             if not direction.is_rejected:
                 await self._deliver(direction, data)

@@ -279,6 +279,7 @@ def model_check_lesson_world(name: str) -> LessonResult:
     if name in SHELVES:
         world = SHELVES[name]()
         format_step = ShelfWorld().told
+        cluster_world = None
     else:
         cluster_world = World(parse_world(name, OWN[name]) if name in OWN else load_world(name))
         world = cluster_world.packed
@@ -287,7 +288,7 @@ def model_check_lesson_world(name: str) -> LessonResult:
     trace = [format_step(label) for _, label in result.path]
     if not result.path:
         diagram = []
-    elif name in SHELVES:
+    elif cluster_world is None:
         diagram = format_steps_as_sequence(trace, CLIENTS, SHELF, result.what)
     else:
         diagram = format_mermaid(cluster_world.participants, result)
