@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
-from msgspec.msgpack import Decoder, encode
+from msgspec.json import Decoder, encode
 
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Failed
@@ -31,7 +31,12 @@ _ROUTE_DECODER: Final = Decoder(Route)
 
 
 def pack_route(route: Route) -> PackedRoute:
+    """Use JSON, because with a cell list, copy IDs are too large for MessagePack."""
     return encode(route)
+
+
+def unpack_route(packed: PackedRoute) -> Route:
+    return _ROUTE_DECODER.decode(packed)
 
 
 class Batch(NamedTuple):
@@ -110,7 +115,7 @@ class BatchMover:
                 (batch.template.make_key(chunk, number), [self._load_memory[start:stop]])
             )
             if route is not None:
-                routes.append(_ROUTE_DECODER.decode(route))
+                routes.append(unpack_route(route))
         self._chunks.add_routes(routes)
         return self._chunks.load(targets, batch.timeout_ms)
 

@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from pinfold.backends.tiers.slab import create_memfd
+from pinfold.core.answers import Route
+from pinfold.core.ids import CopyId, Tier
 from pinfold.engines import transfer_process
-from pinfold.engines.batches import Batch, BatchMover
+from pinfold.engines.batches import Batch, BatchMover, pack_route, unpack_route
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer_process import TransferProcess
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -176,3 +178,10 @@ def test_threads_take_over_if_the_process_cannot_start(make_worker, monkeypatch,
 def test_invalid_option_is_raised_as_without_a_process(make_worker):
     with pytest.raises(ValueError, match="the option tier must be"):
         make_worker(tier="tape")
+
+
+def test_route_of_a_cell_list_survives_packing():
+    """A cell's tag makes its IDs larger than 64 bits."""
+    copy = CopyId(*[2**130 + 5] * len(CopyId._fields))
+    route = Route(os.urandom(16), copy, "main/n1", "tcp://host:1", Tier.SSD, 3, os.urandom(8), 1, 5)
+    assert unpack_route(pack_route(route)) == route
