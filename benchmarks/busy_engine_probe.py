@@ -100,7 +100,7 @@ class CurrentWorker:
         stores = import_module("pinfold.engines.stores")
         self._stores = stores.StorePipeline(transfers, StampCopier(), PROMPT_CHUNKS, TIMEOUT_MS)
         self._shard = import_module("pinfold.engines.jobs").Shard
-        self._pack_route = import_module("pinfold.engines.batches").pack_route
+        self._pack_route = import_module("pinfold.engines.framing").pack_route
 
     def load(self, numbers: Sequence[int], routes: Sequence[Any]) -> None:
         shards = [

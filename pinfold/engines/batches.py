@@ -9,34 +9,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
-from msgspec.json import Decoder, encode
-
-from pinfold.core.answers import Route
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.engines.chunks import LOG, Chunks
+from pinfold.engines.framing import PackedRoute, unpack_route
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.loops.client.loop import CallFailed
 
-PackedRoute = bytes
-"""An encoded route, which passes from the scheduler through the worker at almost no cost."""
 Row = tuple[bytes, int, tuple[int, int], PackedRoute | None, bytes | None]
 """A shard's chunk and number, its range in the window, its route, and its chunk's predecessor."""
 Failure = tuple[str, str, bool]
 """A failed call's reason and detail, and whether it certainly had no effect."""
-_ROUTE_DECODER: Final = Decoder(Route)
-
-
-def pack_route(route: Route) -> PackedRoute:
-    """Use JSON, because with a cell list, copy IDs are too large for MessagePack."""
-    return encode(route)
-
-
-def unpack_route(packed: PackedRoute) -> Route:
-    return _ROUTE_DECODER.decode(packed)
 
 
 class Batch(NamedTuple):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from attrs import define, field
 
-from pinfold.engines.batches import PackedRoute
+from pinfold.engines.framing import PackedRoute
 from pinfold.engines.paged import Piece
 from pinfold.system.clock import monotonic
 

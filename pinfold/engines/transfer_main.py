@@ -20,8 +20,6 @@ from contextlib import suppress
 from threading import Thread
 from typing import Any, Final, NamedTuple
 
-from msgspec.msgpack import Decoder
-
 from pinfold.engines.batches import Batch, BatchMover, Reply, take_all
 from pinfold.engines.framing import encode_frame, read_frame
 from pinfold.system.clock import monotonic
@@ -30,7 +28,6 @@ from pinfold.transport.huge_pages import map_huge_pages
 HEARTBEAT: Final = b"\0"
 HEARTBEAT_S: Final = 0.25
 RECORDS_MAX: Final = 1_000
-BATCH_DECODER: Final = Decoder(Batch)
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -62,7 +59,7 @@ class _Server:
         try:
             reader = channel.makefile("rb")
             while reader.peek(1):
-                batch = read_frame(reader, BATCH_DECODER)
+                batch = read_frame(reader, Batch)
                 self.busy_since_s[channel] = monotonic()
                 reply = None
                 error = ""
@@ -99,7 +96,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[logs], format="%(message)s")
     control = socket.socket(fileno=control_fd)
     with control.makefile("rb") as reader:
-        options, stuck_s = read_frame(reader, Decoder(tuple[dict[str, Any], float]))
+        options, stuck_s = read_frame(reader, tuple[dict[str, Any], float])
     try:
         mover = BatchMover(options, _map_window(load_fd), _map_window(store_fd))
     except Exception as error:  # noqa: BLE001  # the worker logs it

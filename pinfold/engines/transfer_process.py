@@ -19,9 +19,6 @@ from queue import SimpleQueue
 from threading import Condition, Event, Thread
 from typing import Any, BinaryIO, Final
 
-from msgspec import DecodeError
-from msgspec.msgpack import Decoder
-
 from pinfold.engines.batches import Batch, BatchMover, Reply
 from pinfold.engines.framing import encode_frame, read_frame
 from pinfold.engines.transfer_main import HEARTBEAT, HEARTBEAT_S, Response
@@ -35,7 +32,6 @@ SILENCE_MARGIN_S: Final = 1.0
 STUCK_S_MIN: Final = 120.0
 STUCK_TIMEOUTS: Final = 10
 """A process with a call that has taken this many timeouts stops sending heartbeats."""
-_RESPONSE_DECODER: Final = Decoder(Response)
 
 
 class StartError(Exception):
@@ -105,8 +101,8 @@ class _Child:
         channel, reader = pair = self._channels.get()
         try:
             channel.sendall(request)
-            response = read_frame(reader, _RESPONSE_DECODER)
-        except (OSError, ValueError, DecodeError):  # a closed reader raises ValueError
+            response = read_frame(reader, Response)
+        except (OSError, ValueError):
             self.process.kill()
             self.is_reaped.wait()
             return None

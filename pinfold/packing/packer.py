@@ -139,6 +139,18 @@ def decode_untyped(data: bytes | memoryview) -> Plain:
         raise PlainError(str(error)) from None
 
 
+def encode_local(value: object, *, as_json: bool = False) -> bytes:
+    """Encode a value for another process of the same version. This format has no compatibility."""
+    return msgspec.json.encode(value) if as_json else _encode_msgpack(value)
+
+
+def decode_local(data: bytes, kind: Any, *, as_json: bool = False) -> Any:
+    """Reverse `encode_local`. Raises ValueError unless the data is a whole value of that kind."""
+    if as_json:
+        return msgspec.json.decode(data, type=kind)
+    return msgspec.msgpack.decode(data, type=kind)
+
+
 class _FunctionBuilder:
     """Builds the source code of a generated function with one parameter, `value`."""
 

@@ -15,7 +15,8 @@ from pinfold.backends.tiers.slab import create_memfd
 from pinfold.core.answers import Route
 from pinfold.core.ids import CopyId, Tier
 from pinfold.engines import transfer_process
-from pinfold.engines.batches import Batch, BatchMover, pack_route, unpack_route
+from pinfold.engines.batches import Batch, BatchMover
+from pinfold.engines.framing import pack_route, unpack_route
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer_process import TransferProcess
 from pinfold.processes.cluster import ClusterOptions, LocalCluster

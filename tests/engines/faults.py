@@ -7,9 +7,9 @@ from collections import Counter
 from io import BytesIO
 
 from pinfold.engines import loads
+from pinfold.engines.batches import Batch
 from pinfold.engines.framing import read_frame
 from pinfold.engines.paged import CpuCopier
-from pinfold.engines.transfer_main import BATCH_DECODER
 from pinfold.engines.transfers import Transfers
 
 LOAD = Transfers.load
@@ -25,7 +25,7 @@ class SignallingChannel:
 
     def sendall(self, request):
         """The process is suspended meanwhile, so that it cannot have answered at the signal."""
-        if read_frame(BytesIO(request), BATCH_DECODER).is_load != self._is_for_loads:
+        if read_frame(BytesIO(request), Batch).is_load != self._is_for_loads:
             self._channel.sendall(request)
             return
         self._process.send_signal(signal.SIGSTOP)

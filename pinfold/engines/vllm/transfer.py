@@ -6,7 +6,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.engines.batches import PackedRoute
+from pinfold.engines.framing import PackedRoute
 from pinfold.engines.lookups import CachedShards, KeyTemplate
 from pinfold.engines.paged import Piece
 
