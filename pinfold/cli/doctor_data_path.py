@@ -49,7 +49,9 @@ def _find_socket_error(cache: Connection) -> str:
     for loop in loops:
         assert isinstance(loop, LoopRunner)
         connections = loop.transport.connections
-        for link in map(connections.find_link, nodes) if connections else ():
+        if not connections:
+            continue
+        for link in map(connections.find_link, nodes):
             if link is not None and link.socket_error:
                 return link.socket_error
     return ""

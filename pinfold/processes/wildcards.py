@@ -1,4 +1,4 @@
-"""Makes `:PORT` reachable on IPv6-only hosts, where `0.0.0.0` would listen to nobody.
+"""Makes `:PORT` reachable on IPv6-only hosts, where no peer can connect to `0.0.0.0`.
 
 Elsewhere it stays IPv4, because a host's firewall may not cover IPv6.
 """

@@ -321,7 +321,9 @@ def _check_lock() -> LessonResult:
 def check_lesson_code(lesson: Lesson, status: str) -> list[LessonResult]:
     """Check the current code. A repair is checked in further worlds, until one fails."""
     results = list(map(model_check_lesson_world, lesson.worlds))
-    for world in lesson.repair_worlds if status == "changed" else ():
+    if status != "changed":
+        return results
+    for world in lesson.repair_worlds:
         if all(result.passed for result in results):
             results.append(model_check_lesson_world(world))
     return results

@@ -70,7 +70,7 @@ def check_stranded_copy_is_not_evicted(step: Step) -> None:
         is_known = all(disk is not None and disk.after is None for disk in disks)
         if is_known and not others and not _may_evict_for_other_limit(step):
             is_on_disk = all(records.is_stranded(each, copy) for each in (step.before, step.after))
-            require(not is_on_disk, "EVICT-1", "{} is evicted in vain", copy.id)
+            require(not is_on_disk, "EVICT-1", "evicting {} frees no space", copy.id)
 
 
 def _list_evicted_for_space(step: Step) -> list[Group]:
