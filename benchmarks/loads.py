@@ -8,9 +8,11 @@ from contextlib import ExitStack
 from functools import partial
 from math import ceil
 from pathlib import Path
+from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
+import pinfold
 from benchmarks import peers
 from benchmarks.engine_load import (
     CLIENTS,
@@ -22,7 +24,6 @@ from benchmarks.engine_load import (
     Buffers,
     PinfoldClient,
     check_stamps,
-    make_buffers,
     read_cpu_us,
     start_servers,
     write_stamps,
@@ -33,7 +34,8 @@ from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
 from pinfold.core.runs import RECOMMENDED_RUN
 
 PATHS = HOST_KEYS, TCP, TCP_KEYS
-PROMPT_CHUNKS = 16
+CALL_BYTES = 32 * MIB
+"""A vLLM worker loads up to this much per call, into a window that it reuses."""
 TOTAL_BYTES_MIN = 256 * MIB
 PLAIN_TCP_SIZES = {MIB: "1 MiB", 4 * MIB: "4 MiB", 16 * MIB: "16 MiB"}
 RATIOS_MIN = {(TCP, MIB): 1.05, (TCP, 2 * MIB): 1.05, (TCP, 4 * MIB): 1.15, (TCP, 16 * MIB): 1.15}
@@ -54,37 +56,37 @@ Rounds = dict[str, list[Round]]
 """By system."""
 
 
-def _name_chunks(first: int) -> list[str]:
-    return [f"{chunk:064x}" for chunk in range(first, first + PROMPT_CHUNKS)]
+def _name_chunks(chunks: range) -> list[str]:
+    return [f"{chunk:064x}" for chunk in chunks]
 
 
-def _store_prompts(client: Any, prompts: dict[int, Buffers]) -> None:
-    for first, buffers in prompts.items():
-        for chunk, buffer in enumerate(buffers, first):
+def _store_prompts(client: Any, prompts: Sequence[range], window: Buffers) -> None:
+    for prompt in prompts:
+        for chunk, buffer in zip(prompt, window, strict=True):
             write_stamps(buffer, chunk)
-        client.find_prefix(_name_chunks(first))
-        assert "lost" not in client.store(0, buffers)
+        client.find_prefix(_name_chunks(prompt))
+        assert "lost" not in client.store(0, window)
 
 
-def _time_loads(client: Any, node: int, prompts: dict[int, Buffers]) -> Round:
+def _time_loads(client: Any, node: int, prompts: Sequence[range], window: Buffers) -> Round:
     """Load each prompt once. The time excludes the lookups, in which the node has no part."""
     elapsed = 0.0
     cpu_us = 0
-    for first, buffers in prompts.items():
-        for buffer in buffers:
+    for prompt in prompts:
+        for buffer in window:
             write_stamps(buffer, 0)
-        assert client.find_prefix(_name_chunks(first)) == PROMPT_CHUNKS
+        assert client.find_prefix(_name_chunks(prompt)) == len(prompt)
         cpu_before_us = read_cpu_us(node)
         started = time.perf_counter()
-        assert client.load(buffers) == PROMPT_CHUNKS
+        assert client.load(window) == len(prompt)
         elapsed += time.perf_counter() - started
         cpu_us += read_cpu_us(node) - cpu_before_us
-        for chunk, buffer in enumerate(buffers, first):
+        for chunk, buffer in zip(prompt, window, strict=True):
             check_stamps(buffer, chunk)
     client.end_request()
     if isinstance(client, PinfoldClient):
         client.background.submit(bool).result()  # or the release would slow the next system
-    gb = sum(len(buffer) for buffers in prompts.values() for buffer in buffers) / 1e9
+    gb = len(prompts) * sum(map(len, window)) / 1e9
     return Round(gb / elapsed, cpu_us / 1e6 / gb)
 
 
@@ -96,9 +98,11 @@ def choose_total_bytes() -> int:
 
 
 def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: int) -> Rounds:
-    memory, buffers = make_buffers(size, total_bytes // size)
-    starts = range(0, len(buffers), PROMPT_CHUNKS)
-    prompts = {start + 1: buffers[start : start + PROMPT_CHUNKS] for start in starts}
+    length = min(RECOMMENDED_RUN, CALL_BYTES // size)
+    memory = pinfold.shared_buffer(length * size)  # huge pages, like a worker's window
+    memory[:] = Random(0).randbytes(len(memory))
+    window = [memory[offset : offset + size] for offset in range(0, len(memory), size)]
+    prompts = [range(first, first + length) for first in range(1, total_bytes // size, length)]
     results: Rounds = {system: [] for system in systems}
     with ExitStack() as stack:
         timers = {}
@@ -113,8 +117,8 @@ def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: 
                 client.run = RECOMMENDED_RUN
                 stack.enter_context(client.cache)
                 stack.enter_context(client.background)
-            _store_prompts(client, prompts)
-            timers[system] = partial(_time_loads, client, servers.pids["node"], prompts)
+            _store_prompts(client, prompts, window)
+            timers[system] = partial(_time_loads, client, servers.pids["node"], prompts, window)
             timers[system]()
         for number in range(rounds):
             for system in reversed(systems) if number % 2 else systems:
@@ -177,7 +181,7 @@ def _compare_paths(result: SectionResult, rounds: int) -> None:
 def _list_installed(result: SectionResult, systems: Sequence[str]) -> Sequence[str]:
     """Return the systems if they can run. Otherwise note why they cannot, and return none."""
     try:
-        measure_rounds(systems, MIB, 0, PROMPT_CHUNKS * MIB)
+        measure_rounds(systems, MIB, 0, CALL_BYTES)
     except peers.NotInstalledError as error:
         if str(error) not in result.missing:
             result.missing.append(str(error))
@@ -204,7 +208,7 @@ def _compare_plain_tcp(result: SectionResult, rounds: int) -> None:
 def run(size: RunSize) -> SectionResult:
     rounds = FULL.rounds if size is FULL else 1
     result = SectionResult(
-        f"One engine loads {PROMPT_CHUNKS} chunks per call, from {choose_total_bytes() // MIB} MiB "
+        f"One engine loads {CALL_BYTES // MIB} MiB per call, from {choose_total_bytes() // MIB} MiB "
         f"of prompts; medians of {rounds} interleaved rounds."
     )
     _compare_paths(result, rounds)
