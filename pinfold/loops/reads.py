@@ -7,7 +7,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.backends.checksums import Fill, fill_and_compute_checksums
+from pinfold.backends.checksums import Fill, FillInPieces, fill_and_compute_checksums
 from pinfold.backends.tier import TierRefused
 from pinfold.core.client.calls import CallId, GotGroup
 from pinfold.core.client.loads import list_buffers_by_chunk
@@ -63,15 +63,17 @@ class ReadAttempt:
                 data[position] = target
         response.data = tuple(data)
 
-    def verify(self, response: Blocks, fill: Fill = lambda *_: None) -> bool:
+    def verify(
+        self, response: Blocks, fill: Fill = lambda *_: None, in_pieces: FillInPieces | None = None
+    ) -> bool:
         """Return whether the blocks of a response match their checksums, and remember if so.
 
-        `fill` receives their bytes, unless those have already arrived.
+        `fill` or `in_pieces` receives their bytes, unless those have already arrived.
         """
         checksums: list[int] = []
         try:
             for piece in _group_into_pieces(response.data):
-                checksums += fill_and_compute_checksums(response.checksum, piece, fill)
+                checksums += fill_and_compute_checksums(response.checksum, piece, fill, in_pieces)
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
             return False
         if tuple(checksums) != response.checksums:
