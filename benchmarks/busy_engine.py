@@ -16,14 +16,14 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.engine_load import HOST_KEYS, TCP, TCP_KEYS
+from benchmarks.engine_load import HOST_KEYS, TCP
 from benchmarks.last_release import find_released_tree
 from benchmarks.loads import choose_total_bytes
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
 from benchmarks.peers import ROOT, NotInstalledError
+from benchmarks.systems import PATHS
 
 RELEASE = "0.6"
-PATHS = {HOST_KEYS: "Same host", TCP: "Plain TCP", TCP_KEYS: "Encrypted"}
 BUSY_GAINS_MIN = {HOST_KEYS: 1.7, TCP: 1.4}
 IDLE_GAIN_MIN = 0.9
 GIL_SHARE_MIN = 0.8
@@ -119,25 +119,26 @@ def run(size: RunSize) -> SectionResult:
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
-    columns = []
+    rates = []
+    gains = []
     for path, name in PATHS.items():
         log_progress(f"  {name}")
         result = measure_path(path, size.rounds)
         section.failures += list_failures(path, result) if size is FULL else []
-        columns.append(
+        rates.append(
             (
-                f"{result.busy_gain:.2f} ({result.busy_gb_per_s:.2f})",
-                f"{result.idle_gain:.2f} ({result.idle_gb_per_s:.2f})",
+                name,
+                f"{result.idle_gb_per_s:.1f}",
+                f"{result.busy_gb_per_s:.1f}",
                 f"{result.load_share:.0%}",
                 f"{result.store_share:.0%}",
             )
         )
-    names = (
-        f"Load beside a busy thread, relative to release {RELEASE} (GB/s)",
-        "Load without that thread",
-        "That thread's share of the GIL during loads",
-        "During stores",
-    )
-    rows = list(zip(names, *columns, strict=True))
-    section.tables.append(Table("Transfers beside a busy engine", ("Path", *PATHS.values()), rows))
+        gains.append((name, f"{result.idle_gain:.2f}", f"{result.busy_gain:.2f}"))
+    head = "Path", "Idle engine", "Busy engine"
+    shares = "GIL left during loads", "During stores"
+    section.tables = [
+        Table("Loads in GB/s, and the busy thread's share of the GIL", (*head, *shares), rates),
+        Table(f"Load rate relative to release {RELEASE}", head, gains, is_published=False),
+    ]
     return section

@@ -1,5 +1,7 @@
 """The headline benchmark: engines on a full cache, against Redis, Mooncake and the last release.
 
+Its tables also show loads alone (`loads.py`) beside this mix of loads and stores.
+
 To profile, run one measurement alone. It prints the process IDs first, and CPU time by role last:
 
     python -m benchmarks.full_cache tcp 2MiB 80 --seconds 10
@@ -21,7 +23,7 @@ from pathlib import Path
 from statistics import median
 
 import pinfold
-from benchmarks import peers
+from benchmarks import loads, peers
 from benchmarks.clusters import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,
@@ -30,11 +32,7 @@ from benchmarks.engine_load import (
     MIB,
     MOONCAKE,
     REDIS,
-    REDIS_PY,
-    REDIS_PY_TLS,
     REDIS_TLS,
-    REDIS_ZERO_COPY,
-    REDIS_ZERO_COPY_TLS,
     TCP,
     TCP_KEYS,
     Measurement,
@@ -52,22 +50,11 @@ from benchmarks.engine_load import (
 )
 from benchmarks.last_release import VERSION, measure_released_mixes
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.systems import PATHS, SIZES, SYSTEMS, choose_mooncake, choose_redis, compare_rates
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.settings.units import parse_size_bytes
 
-SIZES = {256 * KIB: "256 KiB", 2 * MIB: "2 MiB", 16 * MIB: "16 MiB"}
 HIT_PERCENTS = 20, 80
-SYSTEMS = {
-    REDIS_PY: "Redis, redis-py",
-    HOST: "pinfold, same host",
-    HOST_KEYS: "pinfold, same host, keys",
-    REDIS_ZERO_COPY: "Redis, zero-copy client",
-    TCP: "pinfold, remote",
-    REDIS_PY_TLS: "Redis, redis-py, TLS",
-    TCP_KEYS: "pinfold, remote, keys",
-    REDIS_ZERO_COPY_TLS: "Redis, zero-copy client, TLS",
-    MOONCAKE: "Mooncake Store",
-}
 PINFOLD = HOST, HOST_KEYS, TCP, TCP_KEYS
 RELEASED = f" of release {VERSION}"
 """The suffix of a system's name in the last release."""
@@ -81,6 +68,7 @@ LOAD_CHUNKS = 16
 LOAD_REPEATS = 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
 """One measurement per round, by system, chunk size and hit percentage."""
+ChooseBaselines = Callable[[str], Sequence[str]]
 
 
 def measure_floor(size: int) -> float:
@@ -140,12 +128,8 @@ def measure_tcp_loads(rounds: int, size: int = 32 * MIB) -> Table:
             ("CPU of the node's event-loop thread, s/GB", f"{loop:.3f}"),
             ("Peak client memory beyond its buffers, MiB", f"{memory:.0f}"),
         ],
+        is_published=False,
     )
-
-
-def choose_redis(system: str) -> Sequence[str]:
-    """Return the Redis baselines that encrypt if and only if `system` does."""
-    return REDIS_TLS if system == TCP_KEYS else REDIS
 
 
 def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, percent: int) -> str:
@@ -153,11 +137,7 @@ def format_ratio(runs: Runs, system: str, baselines: Sequence[str], size: int, p
     columns = [runs.get((name, size, percent), []) for name in (system, *baselines)]
     if not all(columns):
         return "-"
-    ratios = [
-        ours.throughput / max(each.throughput for each in others)
-        for ours, *others in zip(*columns, strict=True)
-    ]
-    return f"{median(ratios):.2f}"
+    return f"{compare_rates(*[[each.throughput for each in column] for column in columns]):.2f}"
 
 
 def list_failures(runs: Runs) -> list[str]:
@@ -179,21 +159,68 @@ def list_failures(runs: Runs) -> list[str]:
     ]
 
 
-def build_ratio_table(
-    title: str, runs: Runs, choose_baselines: Callable[[str], Sequence[str]]
-) -> Table:
+def build_release_table(runs: Runs) -> Table:
     rows = [
         (
             f"{percent}% hits, {SYSTEMS[system].removeprefix('pinfold, ')}",
-            *[
-                format_ratio(runs, system, choose_baselines(system), size, percent)
-                for size in SIZES
-            ],
+            *[format_ratio(runs, system, [system + RELEASED], size, percent) for size in SIZES],
         )
         for percent in reversed(HIT_PERCENTS)
         for system in PINFOLD
     ]
-    return Table(title, ("Chunk size", *SIZES.values()), rows)
+    title = f"Throughput relative to release {VERSION}"
+    return Table(title, ("Chunk size", *SIZES.values()), rows, is_published=False)
+
+
+def measure_loads(choose: ChooseBaselines, size: int, rounds: int) -> loads.Rounds:
+    """Time loads alone on each path that has baselines, interleaved with those."""
+    paths = [path for path in PATHS if choose(path)]
+    systems = list(dict.fromkeys(name for path in paths for name in (*choose(path), path)))
+    # In a new process, because the threads of Mooncake's client would outlive the measurement.
+    with ProcessPoolExecutor(1, get_process_context()) as pool:
+        arguments = systems, size, rounds, loads.choose_total_bytes()
+        return pool.submit(loads.measure_rounds, *arguments).result()
+
+
+def build_peer_table(
+    title: str, choose: ChooseBaselines, runs: Runs, loaded: dict[int, loads.Rounds]
+) -> Table:
+    """Show loads alone beside the mixes, each as a ratio to the baselines and in GB/s."""
+
+    def format_cell(*rates: list[float]) -> str:
+        return f"{compare_rates(*rates):.2f} ({median(rates[0]):.1f})"
+
+    rows = []
+    for path, size in product(filter(choose, PATHS), loaded):
+        names = path, *choose(path)
+        cells = [format_cell(*[[each.gb_per_s for each in loaded[size][n]] for n in names])]
+        cells += [
+            format_cell(*[[each.throughput for each in runs[n, size, percent]] for n in names])
+            for percent in reversed(HIT_PERCENTS)
+        ]
+        rows.append((f"{PATHS[path]}, {SIZES[size]}", *cells))
+    mixes = [f"Mixed, {percent}% hits" for percent in reversed(HIT_PERCENTS)]
+    return Table(title, ("Path and chunk size", "Loads alone", *mixes), rows)
+
+
+def compare_with_peers(runs: Runs, rounds: int) -> list[Table]:
+    """Measure loads alone for the peers that `runs` has, and return a table for each."""
+    titles: dict[ChooseBaselines, str] = {
+        choose_redis: "Throughput relative to Redis, over TLS where pinfold encrypts (GB/s)",
+        choose_mooncake: "Throughput relative to Mooncake Store over TCP (GB/s)",
+    }
+    tables = []
+    for choose, title in titles.items():
+        baselines = {name for path in PATHS for name in choose(path)}
+        sizes = [
+            size
+            for size in SIZES
+            if all((name, size, HIT_PERCENTS[0]) in runs for name in baselines)
+        ]
+        log_progress(f"  loads alone: {', '.join(sorted(baselines))}")
+        if loaded := {size: measure_loads(choose, size, rounds) for size in sizes}:
+            tables.append(build_peer_table(title, choose, runs, loaded))
+    return tables
 
 
 def format_rate(rounds: Sequence[Measurement]) -> str:
@@ -206,7 +233,7 @@ def format_rate(rounds: Sequence[Measurement]) -> str:
     )
 
 
-def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
+def build_rate_table(runs: Runs) -> Table:
     rows = [
         (
             f"{percent}% hits, {SYSTEMS[system]}",
@@ -215,9 +242,13 @@ def build_rate_table(runs: Runs, floors: dict[int, list[float]]) -> Table:
         for percent in reversed(HIT_PERCENTS)
         for system in (*PINFOLD, *REDIS, *REDIS_TLS, MOONCAKE)
     ]
-    floor = [f"{median(floors[size]):.2f}" for size in SIZES]
-    rows.append(("Floor: one copy and one hash on one core", *floor))
-    return Table("GB/s (achieved hit share)", ("Chunk size", *SIZES.values()), rows)
+    head = "Chunk size", *SIZES.values()
+    return Table("GB/s (achieved hit share)", head, rows, is_published=False)
+
+
+def build_floor_table(floors: dict[int, list[float]]) -> Table:
+    row = "One copy and one hash on one core", *[f"{median(floors[size]):.1f}" for size in SIZES]
+    return Table("The host's limit, in GB/s", ("Chunk size", *SIZES.values()), [row])
 
 
 def _measure_mixes(system: str, workload: Workload, seconds: float) -> list[Measurement]:
@@ -275,22 +306,14 @@ def run(size: RunSize) -> SectionResult:
         floors[chunk_size].append(measure_floor(chunk_size))
         systems = [each for each in SYSTEMS if each != MOONCAKE or chunk_size >= MIB]
         missing |= measure_round(runs, systems, chunk_size, number, seconds)
+    load_rounds = FULL.rounds if size is FULL else 1
     return SectionResult(
-        "Two engines, one node, a full cache of 1 GiB; "
-        f"{'medians of five interleaved runs' if rounds > 1 else 'one run'}.",
+        f"Medians of {load_rounds} interleaved rounds for loads alone, and of {rounds} for mixes.",
         tables=[
-            build_ratio_table(
-                "Throughput relative to the best Redis, over TLS where pinfold encrypts",
-                runs,
-                choose_redis,
-            ),
-            build_ratio_table(
-                "Throughput relative to Mooncake Store over TCP", runs, lambda _: [MOONCAKE]
-            ),
-            build_ratio_table(
-                f"Throughput relative to release {VERSION}", runs, lambda each: [each + RELEASED]
-            ),
-            build_rate_table(runs, floors),
+            *compare_with_peers(runs, load_rounds),
+            build_floor_table(floors),
+            build_release_table(runs),
+            build_rate_table(runs),
             measure_tcp_loads(rounds),
         ],
         missing=sorted(missing),

@@ -16,11 +16,9 @@ import pinfold
 from benchmarks import peers
 from benchmarks.engine_load import (
     CLIENTS,
-    HOST_KEYS,
     KIB,
     MIB,
     TCP,
-    TCP_KEYS,
     Buffers,
     PinfoldClient,
     check_stamps,
@@ -28,18 +26,17 @@ from benchmarks.engine_load import (
     start_servers,
     write_stamps,
 )
-from benchmarks.full_cache import SIZES, SYSTEMS, choose_redis
 from benchmarks.last_release import start_released_servers
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.systems import choose_redis, compare_rates
 from pinfold.core.runs import RECOMMENDED_RUN
 
-PATHS = HOST_KEYS, TCP, TCP_KEYS
 CALL_BYTES = 32 * MIB
 """A vLLM worker loads up to this much per call, into a window that it reuses."""
 TOTAL_BYTES_MIN = 256 * MIB
 PLAIN_TCP_SIZES = {MIB: "1 MiB", 4 * MIB: "4 MiB", 16 * MIB: "16 MiB"}
-RATIOS_MIN = {(TCP, MIB): 1.05, (TCP, 2 * MIB): 1.05, (TCP, 4 * MIB): 1.15, (TCP, 16 * MIB): 1.15}
-"""The lowest rates relative to Redis, by path and chunk size."""
+RATIOS_MIN = {MIB: 1.05, 4 * MIB: 1.15, 16 * MIB: 1.15}
+"""The lowest rates over plain TCP relative to Redis, by chunk size."""
 RELEASE = "0.6"
 """The last release whose nodes copy what they send over plain TCP."""
 RELEASED_TCP = f"{TCP} of release {RELEASE}"
@@ -126,29 +123,23 @@ def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: 
     return results
 
 
-def _format_rate(results: Rounds, path: str) -> str:
-    rate = median(each.gb_per_s for each in results[path])
-    return f"{_compare_rate(results, path):.2f} ({rate:.2f})"
-
-
-def _compare_rate(results: Rounds, path: str) -> float:
-    """Return the median rate of `path` relative to each round's fastest Redis."""
-    columns = [[each.gb_per_s for each in results[name]] for name in (path, *choose_redis(path))]
-    return median(ours / max(redis) for ours, *redis in zip(*columns, strict=True))
+def _compare_with_redis(results: Rounds) -> float:
+    names = TCP, *choose_redis(TCP)
+    return compare_rates(*[[each.gb_per_s for each in results[name]] for name in names])
 
 
 def _compare_node_cpu(results: Rounds) -> float:
-    pairs = zip(results[TCP], results[RELEASED_TCP], strict=True)
-    return median(ours.node_s_per_gb / released.node_s_per_gb for ours, released in pairs)
+    names = TCP, RELEASED_TCP
+    return compare_rates(*[[each.node_s_per_gb for each in results[name]] for name in names])
 
 
-def list_failures(results: Rounds, path: str, size: int) -> list[str]:
+def list_failures(results: Rounds, size: int) -> list[str]:
     """Return the ratios that miss their bound. A baseline that was not measured has none."""
     failures = []
-    case = f"{SYSTEMS[path]}, {size // KIB} KiB"
-    if results.keys() >= set(choose_redis(path)):
-        ratio = _compare_rate(results, path)
-        if ratio < (lowest := RATIOS_MIN.get((path, size), 0)):
+    case = f"Plain TCP loads, {size // KIB} KiB"
+    if results.keys() >= set(choose_redis(TCP)):
+        ratio = _compare_with_redis(results)
+        if ratio < (lowest := RATIOS_MIN[size]):
             failures.append(f"{case}: {ratio:.2f} of Redis, below {lowest}")
     if RELEASED_TCP in results and (ratio := _compare_node_cpu(results)) > NODE_CPU_RATIO_MAX:
         failures.append(
@@ -158,61 +149,46 @@ def list_failures(results: Rounds, path: str, size: int) -> list[str]:
     return failures
 
 
-def _compare_paths(result: SectionResult, rounds: int) -> None:
-    rows = []
-    for path in PATHS:
-        row = [f"Loads alone, {SYSTEMS[path].removeprefix('pinfold, ')}"]
-        for size, label in SIZES.items():
-            log_progress(f"  {label}: {SYSTEMS[path]}")
-            systems = *choose_redis(path), path
-            try:
-                results = measure_rounds(systems, size, rounds, choose_total_bytes())
-            except peers.NotInstalledError as error:
-                result.missing = [str(error)]
-                row.append("-")
-                continue
-            row.append(_format_rate(results, path))
-            result.failures += list_failures(results, path, size)
-        rows.append(tuple(row))
-    title = "Loads relative to the best Redis, over TLS where pinfold encrypts (GB/s)"
-    result.tables.append(Table(title, ("Chunk size", *SIZES.values()), rows))
-
-
 def _list_installed(result: SectionResult, systems: Sequence[str]) -> Sequence[str]:
     """Return the systems if they can run. Otherwise note why they cannot, and return none."""
     try:
         measure_rounds(systems, MIB, 0, CALL_BYTES)
     except peers.NotInstalledError as error:
-        if str(error) not in result.missing:
-            result.missing.append(str(error))
+        result.missing.append(str(error))
         return ()
     return systems
 
 
-def _compare_plain_tcp(result: SectionResult, rounds: int) -> None:
-    redis = _list_installed(result, choose_redis(TCP))
-    released = _list_installed(result, [RELEASED_TCP])
-    rates = ["Rate relative to the best Redis (GB/s)"]
-    cpu = [f"Node's CPU per byte relative to release {RELEASE} (s/GB)"]
-    for size, label in PLAIN_TCP_SIZES.items():
-        log_progress(f"  {label}: plain TCP")
-        results = measure_rounds([*redis, TCP, *released], size, rounds, choose_total_bytes())
-        node_s_per_gb = median(each.node_s_per_gb for each in results[TCP])
-        rates.append(_format_rate(results, TCP) if redis else "-")
-        cpu.append(f"{_compare_node_cpu(results):.2f} ({node_s_per_gb:.2f})" if released else "-")
-        result.failures += list_failures(results, TCP, size)
-    head = "Chunk size", *PLAIN_TCP_SIZES.values()
-    result.tables.append(Table("Loads over plain TCP", head, [tuple(rates), tuple(cpu)]))
+def _format_server_cpu(results: Rounds, systems: Sequence[str]) -> str:
+    """Return the lowest of the systems' medians."""
+    medians = [median(each.node_s_per_gb for each in results[name]) for name in systems]
+    return f"{min(medians):.2f}" if medians else "-"
 
 
 def run(size: RunSize) -> SectionResult:
-    rounds = FULL.rounds if size is FULL else 1
+    rounds = 3 * FULL.rounds if size is FULL else 1  # single rounds differ by a fifth
     result = SectionResult(
-        f"One engine loads {CALL_BYTES // MIB} MiB per call, from {choose_total_bytes() // MIB} MiB "
-        f"of prompts; medians of {rounds} interleaved rounds."
+        f"One engine loads {CALL_BYTES // MIB} MiB per call, from {choose_total_bytes() // MIB} "
+        f"MiB of prompts; medians of {rounds} interleaved rounds."
     )
-    _compare_paths(result, rounds)
-    _compare_plain_tcp(result, rounds)
-    if size is not FULL:
-        result.failures.clear()  # one round is too noisy to judge
+    redis = _list_installed(result, choose_redis(TCP))
+    released = _list_installed(result, [RELEASED_TCP])
+    costs = []
+    ratios = []
+    for chunk_size, label in PLAIN_TCP_SIZES.items():
+        log_progress(f"  {label}")
+        results = measure_rounds([*redis, TCP, *released], chunk_size, rounds, choose_total_bytes())
+        costs.append(
+            (label, _format_server_cpu(results, [TCP]), _format_server_cpu(results, redis))
+        )
+        rate = f"{_compare_with_redis(results):.2f}" if redis else "-"
+        node_cpu = f"{_compare_node_cpu(results):.2f}" if released else "-"
+        ratios.append((label, rate, node_cpu))
+        result.failures += list_failures(results, chunk_size) if size is FULL else []
+    cost_head = "Chunk size", "pinfold's node", "Redis"
+    ratio_head = "Chunk size", "Rate relative to Redis", f"Node's CPU relative to release {RELEASE}"
+    result.tables = [
+        Table("The server's CPU seconds per GB of plain TCP loads", cost_head, costs),
+        Table("Loads over plain TCP", ratio_head, ratios, is_published=False),
+    ]
     return result

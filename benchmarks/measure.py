@@ -122,6 +122,8 @@ class Table:
     title: str
     head: tuple[str, ...]
     rows: list[tuple[Any, ...]]
+    is_published: bool = True
+    """Whether it belongs on the performance page, which compares with no earlier release."""
 
 
 @define

@@ -12,6 +12,8 @@ from pathlib import Path
 from statistics import median
 from time import strftime
 
+from attrs import evolve
+
 import pinfold
 from benchmarks.measure import Comparison, SectionResult, describe_python
 from pinfold.workloads import plot
@@ -20,11 +22,13 @@ ROW_HEIGHT = 26
 
 
 def format_markdown(name: str, result: SectionResult) -> Iterator[str]:
-    """Yield one benchmark's results as Markdown.
-
-    A note under each comparison table states what each system guarantees when a call returns.
-    """
+    """Yield one benchmark's results as Markdown."""
     yield f"\n`{name}`: {result.about}"
+    yield from _format_results(result)
+
+
+def _format_results(result: SectionResult) -> Iterator[str]:
+    """A note under each comparison table states what each system guarantees when a call returns."""
     yield from (f"\nSkipped: {hint}." for hint in result.missing)
     for promises, comparisons in groupby(result.lines, _format_guarantees):
         yield from _format_table(
@@ -59,19 +63,10 @@ def update_page(page: Path, name: str, result: SectionResult) -> None:
     _, end, after = remainder.partition(f"<!-- end of {marker} -->\n")
     if not end:
         raise SystemExit(f"{page} has no `<!-- {marker} -->` section")
-    page.write_text(
-        "".join(
-            [
-                before,
-                begin,
-                "\n".join(format_markdown(name, result)),
-                f"\n\n{_describe_environment()}\n\n",
-                end,
-                after,
-            ]
-        ),
-        encoding="utf-8",
-    )
+    published = evolve(result, tables=[table for table in result.tables if table.is_published])
+    results = "\n".join(_format_results(published))
+    method = f"`python -m benchmarks {name}`: {result.about}\n{_describe_environment()}"
+    page.write_text(f"{before}{begin}{results}\n\n{method}\n\n{end}{after}", encoding="utf-8")
 
 
 def _describe_environment() -> str:

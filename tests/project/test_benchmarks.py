@@ -6,6 +6,7 @@ Each section must report pinfold's results, and name any comparison system that 
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
     SectionResult,
+    Table,
     TimedInterval,
     compare_systems,
 )
@@ -104,6 +106,33 @@ def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
     assert len(full_cache.list_failures(runs)) == failures
 
 
+def test_encrypted_pinfold_is_compared_only_with_encrypted_peers() -> None:
+    size = 2 << 20
+    rates = dict.fromkeys(full_cache.SYSTEMS, 4) | dict.fromkeys(engine_load.REDIS_TLS, 1)
+    runs = {
+        (system, size, percent): [engine_load.Measurement(1, rate, Counter(), Counter())]
+        for system, rate in rates.items()
+        for percent in full_cache.HIT_PERCENTS
+    }
+    loaded = {size: {system: [loads.Round(2 * rate, 1)] for system, rate in rates.items()}}
+    redis = full_cache.build_peer_table("", full_cache.choose_redis, runs, loaded)
+    mooncake = full_cache.build_peer_table("", full_cache.choose_mooncake, runs, loaded)
+    assert redis.rows[1:] == [
+        ("Plain TCP, 2 MiB", "1.00 (8.0)", "1.00 (4.0)", "1.00 (4.0)"),
+        ("Encrypted TCP, 2 MiB", "4.00 (8.0)", "4.00 (4.0)", "4.00 (4.0)"),
+    ]
+    assert [row[0] for row in mooncake.rows] == ["Same host, 2 MiB", "Plain TCP, 2 MiB"]
+
+
+def test_page_gets_only_the_published_tables_before_the_command(tmp_path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("above\n<!-- x -->\nold\n<!-- end of x -->\nbelow\n")
+    tables = [Table("Peers", ("a",), [(1,)]), Table("Release", ("a",), [(2,)], is_published=False)]
+    show.update_page(page, "x", SectionResult("Its method.", tables=tables))
+    words = re.findall(r"above|old|Peers|Release|benchmarks x|method|below", page.read_text())
+    assert words == ["above", "Peers", "benchmarks x", "method", "below"]
+
+
 @pytest.mark.processes
 def test_loads_benchmark_measures_each_round() -> None:
     results = loads.measure_rounds([engine_load.TCP], 128 << 10, 2, 8 << 20)
@@ -128,7 +157,7 @@ def test_loads_benchmark_fails_beyond_its_bounds(mib, rate, cpu, failures) -> No
         engine_load.REDIS_ZERO_COPY: [loads.Round(100, 1)],
         loads.RELEASED_TCP: [loads.Round(900, 100)],
     }
-    assert len(loads.list_failures(results, engine_load.TCP, mib << 20)) == failures
+    assert len(loads.list_failures(results, mib << 20)) == failures
 
 
 @pytest.mark.parametrize(
