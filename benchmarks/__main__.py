@@ -2,9 +2,9 @@
 
     python -m benchmarks [SECTION ...] [--quick] [--json] [--plot FOLDER] [--write PAGE]
 
-full_cache      engines on a full cache, against Redis, Mooncake Store and the last release. For one
-                measurement, see `python -m benchmarks.full_cache --help`
-loads           loads alone, against Redis; a node's CPU time for them, against release 0.6
+full_cache      loads alone and engines on a full cache, against Redis, Mooncake Store and the last
+                release. For one measurement, see `python -m benchmarks.full_cache --help`
+loads           plain TCP loads against Redis, and a node's CPU time for them against release 0.6
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 
@@ -13,6 +13,7 @@ These run only if named:
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
+page_cost       the CPU time per page of an embedded cache
 cells           directory CPU of two cells against one
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
@@ -42,6 +43,7 @@ SECTIONS = (
     "busy_engine",
     "containers",
     "usable_hits",
+    "page_cost",
     "cells",
     "hot_chain",
     "slow_store",
