@@ -134,6 +134,7 @@ def test_edit_of_a_page_undoes_only_the_parts_that_read_it(clone: Path) -> None:
     assert len(every_part) == 14
     readers = {
         "specs/results.md": {"ci"},
+        "docs/results.svg": {"ci"},
         "README.md": {"ci", "package", "long-tests", "stalls", "engines"},
         "docs/engines/vllm.md": {"ci", "long-tests", "stalls", "engines", "cuda"},
         "tests/verify/fixed_seeds.txt": {"ci", "swarm", "new-seeds"},
