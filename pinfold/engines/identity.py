@@ -58,6 +58,8 @@ SETTLED_NS: Final = 2_000_000_000
 could change again without getting a new one.
 """
 LOG: Final = logging.getLogger(__name__)
+SECRET_PART: Final = "model_loader_extra_config"
+"""In vLLM and SGLang, it can hold the credentials of a checkpoint's storage."""
 
 
 class Unidentified(Exception):
@@ -112,9 +114,8 @@ class Identity:
         self._log = log
         self._last_read = self._read_revision_file()
         file_revision, written_ns = self._last_read
-        log.info(
-            "pinfold: identity parts: %s", json.dumps(parts, sort_keys=True, default=_to_json_value)
-        )
+        shown = json.dumps(_hide_secrets(parts), sort_keys=True, default=_to_json_value)
+        log.info("pinfold: identity parts: %s", shown)
         if dummy:
             self.switch_to_unshared_identity("the weights are random (load format dummy)")
         elif 0 < loaded_ns < written_ns:
@@ -352,6 +353,17 @@ def hash_json_value(value: Any) -> str:
     return sha256(json.dumps(value, sort_keys=True, default=_to_json_value).encode()).hexdigest()[
         :32
     ]
+
+
+def _hide_secrets(parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return identity parts for a log, with a hash in place of each value that may be secret."""
+    shown = dict(parts)
+    for name, value in parts.items():
+        if name == SECRET_PART and value not in (None, "{}", {}):
+            shown[name] = f"hash {hash_json_value(value)}"
+        elif isinstance(value, Mapping):
+            shown[name] = _hide_secrets(value)
+    return shown
 
 
 def to_plain_data(value: Any) -> Any:

@@ -1,6 +1,7 @@
 """Model identity: fingerprints, named revisions and resets."""
 
 import fcntl
+import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -182,3 +183,15 @@ def test_unwritable_fingerprint_cache_only_warns(write_checkpoint, tmp_path, mon
     monkeypatch.setenv("XDG_CACHE_HOME", "/dev/null")
     assert identify_model_weights(write_checkpoint("b")) == expected
     assert "set XDG_CACHE_HOME" in caplog.text
+
+
+@pytest.mark.parametrize("encode", [dict, json.dumps], ids=["vllm", "sglang"])
+def test_loader_credentials_change_the_identity_but_are_not_logged(encode, caplog):
+    caplog.set_level("INFO")
+    names = set()
+    for secret in "hunter1", "hunter2":
+        loader = {"model_loader_extra_config": encode({"s3_secret": secret}), "load_format": "s3"}
+        names.add(Identity("m", {"load": loader}, Mock(), revision="r").name)
+    assert len(names) == 2
+    assert '"load_format": "s3"' in caplog.text
+    assert "hunter" not in caplog.text
