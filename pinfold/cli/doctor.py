@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
@@ -20,7 +20,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Final
 
 import click
-from attrs import define, evolve
+from attrs import evolve
 
 from pinfold import __version__
 from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
@@ -28,21 +28,18 @@ from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
 from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.cli.backups import open_lmdb_store, open_local_store
 from pinfold.cli.common import CliContext, pass_cli
+from pinfold.cli.doctor_cluster import diagnose_cluster, diagnose_port
+from pinfold.cli.doctor_findings import FAIL, OK, WARN, Finding
 from pinfold.cli.entry import EXTRAS
 from pinfold.cli.host_roles import HostRoles, infer_host_roles, read_role
-from pinfold.core.answers import NodeLine
-from pinfold.core.commands import Status
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
-from pinfold.loops.node_problems import list_node_problems
 from pinfold.loops.roles import ADMIN, CLIENT, NODE
 from pinfold.processes.site import is_on_this_host
-from pinfold.processes.wildcards import widen_wildcards
 from pinfold.settings import Settings, StoreSettings
-from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
+from pinfold.settings.cells import parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
-from pinfold.settings.keys import load_client_key
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.site import depends_on_cell
 from pinfold.settings.sources import Config, ConfigError
@@ -50,32 +47,16 @@ from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
 from pinfold.system.clock import perf_counter_ns, wall_time
 from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
-from pinfold.transport.keys import DIRECTORY, strip_public_key
+from pinfold.transport.keys import DIRECTORY
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
-
-OK: Final = "ok"
-WARN: Final = "warn"
-FAIL: Final = "fail"
 
 DISTRIBUTIONS: Final = {"zmq": "pyzmq"}
 SERVER_LIBRARIES: Final = ("lmdb", "numpy", "prometheus_client")
 MEMINFO: Final = Path("/proc/meminfo")
 HUNG_S = 5.0
 """How long a file system may take to respond. The checks that need a hung one are skipped."""
-
-
-@define(frozen=True)
-class Finding:
-    """The result of one check.
-
-    `what` names the subject, `verdict` is `ok`, `warn` or `fail`, and `sentence` is the message.
-    """
-
-    what: str
-    verdict: str
-    sentence: str
 
 
 def run_diagnostics(
@@ -121,11 +102,11 @@ def run_diagnostics(
     cells = {"": settings}
     running = set[str]()
     if load_cell and any(map(depends_on_cell, config.values.values())):
-        with suppress(ValueError):  # `_diagnose_cluster` reports an invalid cell list
+        with suppress(ValueError):  # `diagnose_cluster` reports an invalid cell list
             names = parse_cell_endpoints(settings.client.endpoints)
             cells = {f"cell {name}: ": load_cell(name).settings for name in names}
     nodes = set[str]()
-    cluster = _diagnose_cluster(settings, config.origins, timeout_ms, running, nodes)
+    cluster = diagnose_cluster(settings, config.origins, timeout_ms, running, nodes)
     # A site's operator has the key of every node, wherever it runs.
     is_operator = ADMIN in host.kinds and bool(settings.site.folder)
     has_node = NODE in host.kinds and not (
@@ -149,7 +130,7 @@ def run_diagnostics(
         return findings
     if settings.site.folder and config.origins["directory.bind"] == "default":
         return findings  # the cell list gives the ports
-    return [*findings, _diagnose_port(settings, running)]
+    return [*findings, diagnose_port(settings, running)]
 
 
 def _is_hung(look: Callable[[], object]) -> bool:
@@ -383,22 +364,6 @@ def _diagnose_etcd_store(settings: Settings, etcd: EtcdClient, running: set[str]
         return [*findings, Finding("store", verdict, str(error))]
 
 
-def _diagnose_standbys(counters: Mapping[str, int]) -> list[Finding]:
-    from pinfold.processes.probe import describe_connect_failure
-
-    findings = []
-    for key, lag_ms in counters.items():
-        if (name := key.removeprefix("etcd.lag_ms.")) != key:
-            problem = describe_connect_failure(f"tcp://{name}")
-            summary = f"{name} is {lag_ms} ms behind" + (
-                problem and f", but unreachable from this host: {problem}"
-            )
-            findings.append(Finding("standby", WARN if problem or lag_ms > 10_000 else OK, summary))
-    if not findings and any(key.startswith("etcd.leader.") for key in counters):
-        return [Finding("standby", WARN, "no standby is ready: start another directory")]
-    return findings
-
-
 def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
     """Report on the newest metadata backup in `folder`."""
     if settings.directory.store == "memory":
@@ -539,167 +504,6 @@ def _diagnose_data_path(settings: Settings, host: HostRoles, timeout_ms: int) ->
     # A host with other keys need not run engines.
     is_lost = bool(path.socket_error) and host.kinds == (CLIENT,)
     return [Finding("data path", OK if path.is_shared else FAIL if is_lost else WARN, message)]
-
-
-def _diagnose_cluster(
-    settings: Settings,
-    origins: Mapping[str, str],
-    timeout_ms: int,
-    running: set[str],
-    node_addresses: set[str] | None = None,
-) -> list[Finding]:
-    """Check the directory and each node, as far as the access key allows.
-
-    Add a responding cell's addresses to `running`, and those of its nodes to `node_addresses`.
-    """
-    from pinfold.processes import probe
-
-    if does_endpoint_list_name_cells(settings.client.endpoints):
-        try:
-            cells = parse_cell_endpoints(settings.client.endpoints)
-        except ValueError as error:
-            return [Finding("cells", FAIL, str(error))]
-        cell_settings = {
-            name: evolve(settings, client=evolve(settings.client, endpoints=cells[name]))
-            for name in cells
-        }
-        return [
-            evolve(finding, sentence=f"cell {name}: {finding.sentence}")
-            for name, cell in cell_settings.items()
-            for finding in _diagnose_cluster(cell, origins, timeout_ms, running, node_addresses)
-        ]
-    endpoint = settings.client.endpoints[0]
-    kind = read_role(settings.keys.file).partition(":")[0]
-    if kind == DIRECTORY:
-        return _diagnose_directory_ports(settings, running)
-    try:
-        if kind == NODE:
-            # The query is refused, but only after the directory has accepted the key.
-            key = load_client_key(settings.keys.file)
-            probe.query_directory(",".join(settings.client.endpoints), Status, timeout_ms, key)
-            running.update(settings.client.endpoints)
-            return [Finding("directory", OK, f"{endpoint} is reachable and accepts the node's key")]
-        report = probe.fetch_status(
-            ",".join(settings.client.endpoints), timeout_ms, load_client_key(settings.keys.file)
-        )
-    except WorldError as error:
-        verdict = FAIL if origins["client.endpoints"] != "default" else WARN
-        if getattr(error, "cause", "").startswith("the standby"):
-            running.update(settings.client.endpoints)
-            return [Finding("directory", verdict, str(error))]
-        problem = (
-            probe.describe_connect_failure(endpoint)
-            or "the port is open: check that it is a directory and that #KEY is correct"
-        )
-        return [Finding("directory", verdict, f"{error}; {problem}")]
-    running.update(settings.client.endpoints)
-    nodes = [line for line in report.nodes if not line.store]
-    if node_addresses is not None:
-        node_addresses.update(line.address for line in nodes)
-    nodes = [line for line in nodes if not line.stopped]
-    missing = [line.node for line in nodes if not (line.alive and line.ready)]
-    verdict = OK if nodes and not missing else WARN
-    summary = (
-        f"{endpoint} is reachable; {len(nodes) - len(missing)} of {len(nodes)} nodes are ready"
-    )
-    findings = [
-        Finding(
-            "directory", verdict, summary + (f", but not {', '.join(missing)}" if missing else "")
-        )
-    ]
-    findings += (standbys := _diagnose_standbys(dict(report.counters)))
-    if report.trouble:
-        findings.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
-    for line in nodes:
-        if any(fill.short for fill in line.tiers):
-            findings.append(
-                Finding(
-                    "node",
-                    WARN,
-                    f"the disk of {line.node} has less space than configured (`pinfold status`)",
-                )
-            )
-        if line.stuck:
-            findings.append(
-                Finding("node", WARN, f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)")
-            )
-        problem = probe.describe_connect_failure(line.address) if line.alive else ""
-        findings += [
-            Finding("node", FAIL, f"{line.node}: {symptom.detail}") for symptom in line.symptoms
-        ]
-        if line.alive and not problem:
-            try:
-                status = probe.fetch_node_status(
-                    line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
-                )
-                # A client key gets no counters.
-                problems = list_node_problems(dict(status.counters))
-                findings += [Finding("node", FAIL, f"{line.node}: {each}") for each in problems]
-                if (
-                    standbys
-                    and kind != CLIENT
-                    and "process.learns_standbys" not in dict(status.counters)
-                ):
-                    advice = "is too old to learn the standbys: make sure that it has --standbys"
-                    findings.append(Finding("node", WARN, f"{line.node} {advice}"))
-            except WorldError:
-                problem = "the port is open, but the node does not respond"
-        if problem:
-            problem_message = (
-                f"{line.node} is unreachable from this host at {line.address}: {problem}. Check "
-                "the firewall and node.advertise"
-            )
-            findings.append(Finding("node", FAIL, problem_message))
-        elif line.alive:
-            findings += _diagnose_streams(line, settings, 2 * timeout_ms)
-    return findings
-
-
-def _diagnose_streams(node: NodeLine, settings: Settings, timeout_ms: int) -> list[Finding]:
-    from pinfold.processes.probe import describe_stream_failure
-
-    problem = describe_stream_failure(node.address, timeout_ms, load_client_key(settings.keys.file))
-    if not problem:
-        return []
-    # The cluster still works, so only a port that the operator has chosen makes this a failure.
-    verdict = FAIL if settings.node.stream_port else WARN
-    message = f"no streams to {node.node}, so remote transfers are slow: {problem}"
-    return [Finding("streams", verdict, message)]
-
-
-def _diagnose_directory_ports(settings: Settings, running: set[str]) -> list[Finding]:
-    """Check a cell's addresses without a query, which a directory's key may not send."""
-    from pinfold.processes.probe import describe_connect_failure
-
-    addresses = map(strip_public_key, settings.client.endpoints)
-    problems = {address: describe_connect_failure(address) for address in addresses}
-    running.update(address for address in problems if not problems[address])
-    verdict = FAIL if all(problems.values()) else WARN
-    return [
-        Finding(
-            "directory", verdict if problem else OK, f"{address}: {problem or 'the port is open'}"
-        )
-        for address, problem in problems.items()
-    ]
-
-
-def _diagnose_port(settings: Settings, running: set[str]) -> Finding:
-    from pinfold.processes.probe import can_bind
-
-    bind = widen_wildcards(settings).directory.bind
-    if not bind.startswith("tcp://"):
-        return Finding("port", OK, f"{bind} needs no port")
-    host, _, port = bind.removeprefix("tcp://").rpartition(":")
-    host = "0.0.0.0" if host == "*" else host.strip("[]")
-    own = strip_public_key(settings.directory.advertise or bind)
-    if any(
-        each == own or (each.endswith(f":{port}") and is_on_this_host(each))
-        for each in map(strip_public_key, running)
-    ):
-        return Finding("port", OK, f"{bind} is in use by the running directory")
-    if can_bind(host, int(port)):
-        return Finding("port", OK, f"{bind} is free")
-    return Finding("port", FAIL, f"{bind} is in use, or is not an address of this host")
 
 
 @click.command("doctor")

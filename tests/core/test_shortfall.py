@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve
 
-from pinfold.cli.doctor import _diagnose_cluster
+from pinfold.cli.doctor_cluster import diagnose_cluster
 from pinfold.cli.status import _format_status
 from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports
@@ -187,7 +187,7 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     settings = load({}).settings
     found = {
         finding.what: (finding.verdict, finding.sentence)
-        for finding in _diagnose_cluster(settings, {}, 1_000, set())
+        for finding in diagnose_cluster(settings, {}, 1_000, set())
     }
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"
