@@ -16,6 +16,7 @@ from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.ids import CopyId, Tier
 from pinfold.core.plain import INT_MAX, PlainError, added_field, pack, unpack
 from pinfold.packing import Dialect, Packer
+from pinfold.packing.packer import decode_local, encode_local
 from pinfold.testing.records import Sample
 from pinfold.transport.envelope import TYPES
 from tests.support.strategies import make_strategy_for_type
@@ -214,3 +215,14 @@ def test_protocol_8_omits_added_fields_and_new_classes():
     assert Packer(OldMessage | ValidatedSample).decode(
         Packer(OldMessage | ValidatedSample | NewMessage, Dialect.PROTOCOL_8).encode(NewMessage())
     ) == OldMessage(8)
+
+
+@pytest.mark.parametrize("as_json", [False, True])
+def test_local_encoding_round_trips_and_rejects_other_data(as_json: bool) -> None:
+    kind = tuple[str, bytes, int]
+    data = encode_local(("text", b"\0\xff", 7), as_json=as_json)
+    assert data.startswith(b"[") == as_json
+    assert decode_local(data, kind, as_json=as_json) == ("text", b"\0\xff", 7)
+    for damaged in data[:-1], encode_local(("text", 7), as_json=as_json):
+        with pytest.raises(ValueError, match=r"truncated|Expected"):
+            decode_local(damaged, kind, as_json=as_json)
