@@ -25,6 +25,7 @@ nav:
       - docs/engines/identity.md
       - docs/client.md
       - docs/embedding.md
+      - docs/backends.md
       - docs/chaos.md
       - docs/operations/deployment.md
       - docs/operations/planning.md
@@ -62,6 +63,10 @@ nav:
       - specs/glossary.md
       - specs/protocol.md
       - specs/data_path.md
+      - specs/client.md
+      - specs/embedding.md
+      - specs/engines.md
+      - specs/capacity.md
       - specs/lifecycle.md
       - specs/invariants.md
       - specs/failure_model.md

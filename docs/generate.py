@@ -249,8 +249,8 @@ def generate_testing_page() -> Blocks:
     yield "# Backend and testing API"
     yield (
         "The interfaces and conformance test suites for "
-        "[custom backends](../embedding.md#custom-backends) "
-        "and [embeddings](../embedding.md#testing-your-host)."
+        "[custom backends](../backends.md) "
+        "and [embeddings](../embedding.md#testing-your-application)."
     )
     yield from format_api_directives(
         "backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier"
@@ -527,7 +527,7 @@ def generate_metrics_page() -> Blocks:
     yield (
         "Every series also has a `process` label, and `cell` if the server knows its cell. The "
         "gauge `pinfold_up` is 1 if the process responded to the scrape.\n"
-        "See [monitoring](../operations/monitoring.md) for how to enable the endpoint."
+        "See [monitoring](../operations/monitoring.md) for how to serve them."
     )
     for title, listed in METRICS_BY_SECTION.items():
         rows = [

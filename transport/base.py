@@ -97,7 +97,7 @@ class CannotBind(WorldError):
 
 
 class CannotConnect(WorldError):
-    """A connection cannot be attempted: the endpoint is invalid, or the process has run out of
+    """A connection cannot be attempted: the address is invalid, or the process has run out of
     sockets.
     """
 

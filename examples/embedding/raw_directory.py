@@ -1,6 +1,6 @@
 """A directory on a raw `Driver`.
 
-The host's duties in docs/embedding.md apply, and these in addition:
+The application's duties in docs/embedding.md apply, and these in addition:
 
 - Encode messages with `encode` and `decode`, which endpoints also use. `core.plain.pack` omits
   payloads. Pass a state machine only its own message types, such as `events.DirectoryEvent`.

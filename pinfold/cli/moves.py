@@ -441,7 +441,7 @@ def _request_drain(
 @click.option("--off", is_flag=True, help="Store runs again.")
 @pass_cli
 def run_drain_runs_command(cli: CliContext, off: bool) -> None:
-    """Evict all runs, before a downgrade to 0.4.
+    """Evict all runs, before a downgrade to a release without them.
 
     Single chunks stay. Clients store only single chunks until the directory restarts or fails over.
     Waits for the holds on runs to end; only --timeout limits the wait.

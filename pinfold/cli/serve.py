@@ -161,9 +161,7 @@ def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
 @click.option(
     "--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]"
 )
-@setting_option(
-    "directory.bind", "--bind", help="The directory's endpoint; a free port by default."
-)
+@setting_option("directory.bind", "--bind", help="The directory's address; a free port by default.")
 @setting_option(
     "directory.metrics",
     "--metrics",
@@ -203,7 +201,7 @@ def run_up_command(
     """Run a local cluster.
 
     Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are
-    restarted. Prints the endpoint, and the arguments for `vllm serve`.
+    restarted. Prints the address, and the arguments for `vllm serve`.
     """
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import ClusterOptions, LocalCluster

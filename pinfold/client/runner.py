@@ -4,7 +4,7 @@
 |---|---|
 | `Loop` (`loop.py`) | On one state machine, in a thread of its own |
 | `CellLoop` (`cells/loop.py`) | On one `Loop` per cell |
-| `_SteppedLoop` (`pinfold/embed/client.py`) | On one state machine, which the host steps |
+| `_SteppedLoop` (`pinfold/embed/client.py`) | On one state machine, which the application steps |
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Advice for a host, which has neither the settings nor the commands of pinfold's servers."""
+"""Advice for an application, which lacks the settings and the commands of pinfold's servers."""
 
 from __future__ import annotations
 

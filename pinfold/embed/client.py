@@ -35,7 +35,7 @@ from pinfold.transport.released.wires import LoopWire
 
 
 class _SteppedLoop(LoopRunner):
-    """A connection's loop that the host steps."""
+    """A connection's loop that the application steps."""
 
     has_run = False
 
@@ -49,7 +49,9 @@ class _SteppedLoop(LoopRunner):
         self._thread = threading.current_thread()
         self.has_run = True
         exit_code = super().run_once()
-        self._is_awake = False  # the host waits between iterations, so new calls must wake it
+        self._is_awake = (
+            False  # the application waits between iterations, so new calls must wake it
+        )
         return exit_code
 
     def run_calls(self, ops: Any, timeout_ms: int) -> list[Any]:
@@ -68,7 +70,7 @@ class _SteppedLoop(LoopRunner):
             self.has_stopped.wait((timeout_ms + GRACE_MS) / 1_000)
 
     def end(self, cause: EndpointStopped) -> None:
-        """Fail the pending calls and all later ones, because the host has stopped stepping."""
+        """Fail the pending calls and all later ones, because the endpoint is no longer stepped."""
         self._cause = cause
         self.shut_down()
         self.has_stopped.set()

@@ -1,4 +1,4 @@
-"""Groups that the host fills in a node's pool, instead of sending their blocks."""
+"""Groups that the application fills in a node's pool, instead of sending their blocks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The directory and node endpoints, with an adapter for the host's store."""
+"""The directory and node endpoints, with an adapter for the application's metadata store."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class DictStore(dict[bytes, bytes]):
 
 
 class _RecordStore:
-    """The host's key-value store as a metadata store. The host ensures that it has one writer."""
+    """The application's key-value database as a metadata store, which must have one writer."""
 
     identity = StoreIdentity("embedded", medium="embedded")
     term = 0
@@ -76,7 +76,7 @@ class _RecordStore:
 
 
 COMMITTING = ContextVar[_RecordStore]("committing")
-"""The caller of the host's `write`. Through it, `EmbeddingSuite` interrupts a later commit."""
+"""The caller of the application's `write`. `EmbeddingSuite` uses it to interrupt a commit."""
 
 
 class DirectoryEndpoint(Endpoint):

@@ -1,4 +1,4 @@
-"""The host's direct access to a node's pool, under guards (see Guards in protocol.md)."""
+"""The application's direct access to a node's pool, under guards (see Guards in protocol.md)."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def make_failure(reason: RefusalReason, detail: str) -> CallFailed:
 class PoolView:
     """Blocks in a node's pool. Their memory gets no other owner until `release`.
 
-    Leaving a `with` block releases the view. Garbage collection does not, because the host may
-    still use the blocks or their positions.
+    Leaving a `with` block releases the view. Garbage collection does not, because the application
+    may still use the blocks or their positions.
     """
 
     def __init__(
@@ -108,12 +108,12 @@ class WritableView(PoolView):
     """The view behind a reservation. Users never get it."""
 
     def finish_writing(self, copy_id: CopyId) -> Sequence[int]:
-        """Release the view, and return the checksums of what the host has written."""
+        """Release the view, and return the checksums of what the application has written."""
         return self._guards.finish_writing(self._owner, copy_id)
 
 
 class PoolGuards:
-    """Takes and ends a node's guards in the host's threads. The node steps under `lock`."""
+    """Takes and ends a node's guards in the application's threads. The node steps under `lock`."""
 
     def __init__(self, loop: NodeLoop, tier: PoolTier, wake: Callable[[], object]) -> None:
         self._loop = loop

@@ -27,7 +27,7 @@ T = TypeVar("T", answers.Told, requests.NodeStatus)
 
 
 class NoAnswer(WorldError):
-    """The endpoint did not respond in time. The request had no effect."""
+    """The server did not respond in time. The request had no effect."""
 
     exit_code = 4
     cause = ""

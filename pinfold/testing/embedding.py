@@ -1,4 +1,4 @@
-"""The conformance suite for a host of `pinfold.embed`."""
+"""The conformance suite for an application of `pinfold.embed`."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def _get_blocks(client: ClientEndpoint, key: Key) -> Sequence[Any]:
 
 @define
 class EmbeddingSuite:
-    """Runs a workload with crashes and failed commits on a host. All hooks are asynchronous."""
+    """Runs a workload with crashes and failed commits on an application's asynchronous hooks."""
 
     start: Callable[[str, CommitFault], Awaitable[object]]
     """Start "directory", "w1" or "w2". The store must call the fault before each real write."""
@@ -81,7 +81,7 @@ class EmbeddingSuite:
     restart: Callable[[str, CommitFault], Awaitable[object]] | None = None
     """Start a killed endpoint on the same store. The default is `start`."""
     get: Callable[[ClientEndpoint, Key], Awaitable[Sequence[Any]]] = _get_blocks
-    """Return a group's blocks as the host's callers get them."""
+    """Return a group's blocks as the application's callers get them."""
     durable: bool = True
     """Whether the directory has a store. If not, no commit faults are injected."""
     timeout_ms: int = 60_000
@@ -324,10 +324,11 @@ class EmbeddingSuite:
         if pin.done() and not pin.exception():
             raise InvariantViolation(
                 "DUR-1",
-                "a pin was acknowledged while no commit could succeed: the host sends before it "
-                "commits, carries on after a failed commit, or does not call the `CommitFault`",
+                "a pin was acknowledged while no commit could succeed: the application sends "
+                "before it commits, carries on after a failed commit, or does not call the "
+                "`CommitFault`",
             )
-        await asyncio.wait([pin], timeout=0.5)  # a host that carries on may answer only now
+        await asyncio.wait([pin], timeout=0.5)  # an application that carries on may answer only now
         await self._restart("directory", fault)
         with suppress(CallFailed):  # the history check finds a pin that was lost
             await client.unpin_cache((await pin).hold)

@@ -1,6 +1,7 @@
 """Two `vllm serve` with a real model, started by the documented command."""
 
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -71,6 +72,15 @@ def read_readme_commands():
     return up, serve
 
 
+def run_check_of_the_guide(url):
+    """Run the guide's loop for one server, without its pause."""
+    guide = (ROOT / "docs" / "engines" / "vllm.md").read_text(encoding="utf-8")
+    loop = re.search(r"\$ (for port in .*?done)\n", guide, re.DOTALL)[1]
+    loop = loop.replace("8000 8001", url.rpartition(":")[2]).replace("localhost", "127.0.0.1")
+    loop = loop.replace("MODEL", MODEL).replace("sleep 2", "")
+    return subprocess.check_output(["bash", "-c", loop], text=True)
+
+
 @SLOW
 def test_two_servers_of_the_readme_share_a_prompt_and_agree(tmp_path, monkeypatch):
     up, serve = read_readme_commands()
@@ -84,6 +94,9 @@ def test_two_servers_of_the_readme_share_a_prompt_and_agree(tmp_path, monkeypatc
         first = request_completion(one, MODEL, text, 16)
         wait_until(lambda: sum(list_run_lengths(cache)) == 2, "the prompt is stored")
         second = request_completion(other, MODEL, text, 16)
+        assert run_check_of_the_guide(one) == '"cached_tokens":0\n'
+        wait_until(lambda: sum(list_run_lengths(cache)) == 4, "the guide's prompt is stored")
+        assert run_check_of_the_guide(other) == '"cached_tokens":512\n'
     assert (cached_tokens(first), cached_tokens(second)) == (0, 512)
     assert first["choices"][0]["text"] == second["choices"][0]["text"] != ""
 

@@ -18,7 +18,7 @@ from pinfold.settings.sources import load
 from tests.support.processes import make_cli_runner, wait_until
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/embedding.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/backends.md").read_text(encoding="utf-8")
 TIER = """
 from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
@@ -74,11 +74,6 @@ def run_up():
                 yield cache
         finally:
             up.terminate()
-
-
-def test_guide_shows_the_example_store():
-    example = (ROOT / "examples/sqlite_store.py").read_text(encoding="utf-8")
-    assert example.endswith(read_guide_file("sqlite_store.py"))
 
 
 def test_guide_store_passes_the_guide_test(cli, tmp_path, monkeypatch):

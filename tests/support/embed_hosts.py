@@ -32,7 +32,6 @@ def make_key(prefix: object, blocks: int = 1) -> Key:
 def read_guide_programs() -> dict[str, str]:
     """Return the programs in the embedding guide and in examples/embedding, by file name."""
     text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
-    text = text.partition("\n## Custom backends")[0]
     programs = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL))
     assert len(programs) == text.count("```python")
     files = sorted((ROOT / "examples" / "embedding").glob("*.py"))
