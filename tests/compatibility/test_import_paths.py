@@ -11,9 +11,10 @@ import pytest
 from pinfold.moved import resolve_moved_module_path
 
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
-ENGINES = {"lmcache", "sglang", "sglang_hooks", "transformers", "vllm"}
+ENGINES = {"lmcache", "sglang", "sglang_hooks", "sglang_settings", "transformers", "vllm"}
 NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".weight_checksum")
 NEED_TORCH += (".engines.jobs", ".engines.loads", ".engines.paged")
+NEED_TORCH += (".engines.stores", ".engines.transfers")
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
