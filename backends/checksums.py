@@ -8,8 +8,8 @@ them (`core.ids.manifest_hash`) is no stronger. This is the only module that imp
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from hashlib import blake2b, shake_128
 from typing import Any, Final
 
@@ -21,8 +21,8 @@ Checksum = Callable[[Any], int]
 """A function that returns the checksum of a flat byte buffer."""
 Fill = Callable[..., None]
 """A function that fills the views that it is given with the next bytes of a source."""
-FillInPieces = Callable[[memoryview], Iterable[memoryview]]
-"""A function that fills one view with such bytes, and yields its pieces as they are filled."""
+FillStart = Callable[[memoryview], int]
+"""A function that fills the start of one view with such bytes, and returns their number."""
 
 _KEPT_BYTES: Final = 2**16
 """xxhash keeps the GIL for inputs up to this size."""
@@ -34,16 +34,6 @@ def _make_crc32() -> Checksum:
     return zlib.crc32
 
 
-def _split_view(view: memoryview) -> Iterator[memoryview]:
-    return map(view.__getitem__, split_work(len(view)))
-
-
-def _fill_equal_pieces(fill: Fill, view: memoryview) -> Iterator[memoryview]:
-    for piece in _split_view(view):
-        fill(piece)
-        yield piece
-
-
 def _make_xxh3() -> Checksum:
     try:
         from xxhash import xxh3_64, xxh3_64_intdigest
@@ -53,11 +43,14 @@ def _make_xxh3() -> Checksum:
             "or use 'crc32'"
         ) from None
 
-    def compute_xxh3(buffer: Any, split: FillInPieces = _split_view) -> int:
-        if len(buffer) <= _KEPT_BYTES and split is _split_view:
+    def compute_xxh3(buffer: Any, fill: Fill | None = None) -> int:
+        if len(buffer) <= _KEPT_BYTES and fill is None:
             return int(xxh3_64_intdigest(buffer)) & MASK_63
         hasher = xxh3_64()
-        for piece in split(memoryview(buffer).cast("B")):
+        view = memoryview(buffer).cast("B")
+        for piece in map(view.__getitem__, split_work(len(view))):
+            if fill is not None:
+                fill(piece)
             step = _KEPT_BYTES if should_keep_gil(len(piece)) else len(piece)
             for offset in range(0, len(piece), step):
                 hasher.update(piece[offset : offset + step])
@@ -164,15 +157,32 @@ def compute_checksums(name: str, buffers: Iterable[Any]) -> tuple[int, ...]:
 
 
 def fill_and_compute_checksums(
-    name: str, views: Sequence[memoryview], fill: Fill, in_pieces: FillInPieces | None = None
+    name: str, views: Sequence[memoryview], fill: Fill, fill_start: FillStart | None = None
 ) -> tuple[int, ...]:
     """Fill the views, and return their checksums. Large ones are hashed as they are filled.
 
-    `in_pieces` then replaces `fill`, for a source that chooses the pieces itself.
+    `fill_start` then replaces `fill`, for a source that chooses the pieces itself.
     """
     if name == fastest_checksum_name() == "xxh3" and min(map(len, views)) >= PIECE_BYTES:
+        if fill_start is not None:
+            return _hash_arriving_pieces(views, fill_start)
         function: Any = get_checksum_function(name)
-        in_pieces = in_pieces or partial(_fill_equal_pieces, fill)
-        return tuple([function(view, in_pieces) for view in views])
+        return tuple([function(view, fill) for view in views])
     fill(*views)
     return compute_checksums(name, views)
+
+
+def _hash_arriving_pieces(views: Sequence[memoryview], fill_start: FillStart) -> tuple[int, ...]:
+    """Each piece evicts the interpreter from the CPU's cache, so this loop makes few calls."""
+    from xxhash import xxh3_64
+
+    checksums = []
+    for view in views:
+        hasher = xxh3_64()
+        rest = view
+        while rest:
+            count = fill_start(rest)
+            hasher.update(rest[:count])
+            rest = rest[count:]
+        checksums.append(hasher.intdigest() & MASK_63)
+    return tuple(checksums)

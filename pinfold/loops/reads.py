@@ -7,7 +7,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.backends.checksums import Fill, FillInPieces, fill_and_compute_checksums
+from pinfold.backends.checksums import Fill, FillStart, fill_and_compute_checksums
 from pinfold.backends.tier import TierRefused
 from pinfold.core.client.calls import CallId, GotGroup
 from pinfold.core.client.loads import list_buffers_by_chunk
@@ -64,16 +64,16 @@ class ReadAttempt:
         response.data = tuple(data)
 
     def verify(
-        self, response: Blocks, fill: Fill = lambda *_: None, in_pieces: FillInPieces | None = None
+        self, response: Blocks, fill: Fill = lambda *_: None, fill_start: FillStart | None = None
     ) -> bool:
         """Return whether the blocks of a response match their checksums, and remember if so.
 
-        `fill` or `in_pieces` receives their bytes, unless those have already arrived.
+        `fill` or `fill_start` receives their bytes, unless those have already arrived.
         """
         checksums: list[int] = []
         try:
             for piece in _group_into_pieces(response.data):
-                checksums += fill_and_compute_checksums(response.checksum, piece, fill, in_pieces)
+                checksums += fill_and_compute_checksums(response.checksum, piece, fill, fill_start)
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
             return False
         if tuple(checksums) != response.checksums:
@@ -90,7 +90,11 @@ def _group_into_pieces(blocks: Payload) -> Iterator[Payload]:
     """Group small blocks, so that each piece is hashed while the node sends the next.
 
     A piece ends only at a multiple of `PIECE_BYTES`, because a split encrypted frame costs a copy.
+    Large blocks stay together, because they are hashed as they arrive anyway.
     """
+    if blocks and min(map(len, blocks)) >= PIECE_BYTES:
+        yield blocks
+        return
     start = 0
     size = 0
     for end, block in enumerate(blocks, 1):

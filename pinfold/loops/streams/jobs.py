@@ -224,7 +224,7 @@ class StreamJob(Job):
         is_contended = stream.gil.is_contended or is_gil_contended()
         reads = [evolve(cast(Read, each.message), unverified=unverified) for each in transfers]
         stream.send_message(Batch(tuple(reads), accepts_large_frames=is_contended))
-        in_pieces = None if stream.is_encrypted else stream.receive_plain_pieces
+        fill_start = None if stream.is_encrypted else stream.receive_plain_piece
         while waiting:
             response = stream.receive_message(Response)
             positions = range(response.first, response.first + response.count)
@@ -244,7 +244,7 @@ class StreamJob(Job):
                     is_intact = transfer.attempt.verify(part)
                 else:  # each piece is hashed while it is in the CPU's cache
                     is_intact = transfer.attempt.verify(
-                        part, lambda *to: stream.receive_into(to), in_pieces
+                        part, lambda *to: stream.receive_into(to), fill_start
                     )
                 if is_intact or not unverified:
                     self._answer(transfer, part)
