@@ -42,6 +42,9 @@ RELEASE = "0.6"
 RELEASED_TCP = f"{TCP} of release {RELEASE}"
 """That release's servers, with the present client."""
 NODE_CPU_RATIO_MAX = 0.5
+STARTS = 5
+"""The servers are started this often, because the ratio differs by a tenth between two starts."""
+ROUNDS_PER_START = 5
 
 
 class Round(NamedTuple):
@@ -166,10 +169,10 @@ def _format_server_cpu(results: Rounds, systems: Sequence[str]) -> str:
 
 
 def run(size: RunSize) -> SectionResult:
-    rounds = 3 * FULL.rounds if size is FULL else 1  # single rounds differ by a fifth
+    starts, rounds = (STARTS, ROUNDS_PER_START) if size is FULL else (1, 1)
     result = SectionResult(
         f"One engine loads {CALL_BYTES // MIB} MiB per call, from {choose_total_bytes() // MIB} "
-        f"MiB of prompts; medians of {rounds} interleaved rounds."
+        f"MiB of prompts; medians of {starts * rounds} interleaved rounds."
     )
     redis = _list_installed(result, choose_redis(TCP))
     released = _list_installed(result, [RELEASED_TCP])
@@ -177,7 +180,12 @@ def run(size: RunSize) -> SectionResult:
     ratios = []
     for chunk_size, label in PLAIN_TCP_SIZES.items():
         log_progress(f"  {label}")
-        results = measure_rounds([*redis, TCP, *released], chunk_size, rounds, choose_total_bytes())
+        systems = [*redis, TCP, *released]
+        results: Rounds = {system: [] for system in systems}
+        for _ in range(starts):
+            measured = measure_rounds(systems, chunk_size, rounds, choose_total_bytes())
+            for system in systems:
+                results[system] += measured[system]
         costs.append(
             (label, _format_server_cpu(results, [TCP]), _format_server_cpu(results, redis))
         )
