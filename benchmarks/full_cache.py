@@ -60,6 +60,8 @@ RELEASED = f" of release {VERSION}"
 """The suffix of a system's name in the last release."""
 ROLES = "engines", "node", "directory"
 MIX_S = 1.25
+MIX_ROUNDS = 3
+"""Each round fills every system's cache several times. `--compare` gives one cell more rounds."""
 RELEASE_RATIO_MIN = 0.85
 """A full run fails if a cell is below this ratio to the last release."""
 KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.5}
@@ -297,7 +299,7 @@ def compare_one_system(system: str, size: int, rounds: int, seconds: float) -> l
 
 
 def run(size: RunSize) -> SectionResult:
-    rounds = 5 if size is FULL else 1
+    rounds = MIX_ROUNDS if size is FULL else 1
     runs: Runs = {}
     floors: dict[int, list[float]] = {chunk_size: [] for chunk_size in SIZES}
     missing = set[str]()
