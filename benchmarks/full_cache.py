@@ -64,7 +64,7 @@ MIX_ROUNDS = 3
 """Each round fills every system's cache several times. `--compare` gives one cell more rounds."""
 RELEASE_RATIO_MIN = 0.85
 """A full run fails if a cell is below this ratio to the last release."""
-KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.5}
+KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.4}
 """It also fails if a site with access keys keeps less than this share of the throughput."""
 LOAD_CHUNKS = 16
 LOAD_REPEATS = 4

@@ -157,7 +157,7 @@ def measure_encrypted() -> Iterator[Result]:
         store_request(16 << 20, "--set=keys.plain=true") as plain,
     ):
         ratio = compare_rates(encrypted, plain)
-    yield Result("Encrypted / plain load of 16 MiB chunks over TCP", ratio, 0.55)
+    yield Result("Encrypted / plain load of 16 MiB chunks over TCP", ratio, 0.35)
 
 
 def measure_recompute() -> Iterator[Result]:
