@@ -20,9 +20,9 @@ GAIN = "#2563eb"
 LOSS = "#c2410c"
 NOTE = "#475569"
 NOTES = (
-    "Virtual machines with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
+    "A virtual machine with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
     "First token: vLLM with SmolLM2-135M and 1,030 tokens. Cached tokens: a tiny random model.",
-    "The first three bars were measured for release 0.5, and the loads for 0.6.",
+    "Loads are timed alone. Mixed work is lookups, loads and stores on a full cache, at 80% hits.",
 )
 
 
@@ -35,14 +35,18 @@ class Bar(NamedTuple):
     column: str
 
 
-LOADS = "**Loads relative to the best Redis"
+REDIS = "**Throughput relative to Redis"
+LOADS = "Loads alone"
+MIXED = "Mixed, 80% hits"
 BARS = (
     Bar("First token, against recomputing", "| Source of the KV", "pinfold, same host", "Speedup"),
     Bar("Cached tokens of two engines, against vLLM's offloading", "| Engines", "2", "Ratio"),
     Bar("Cached tokens of one engine, against the same", "| Engines", "1", "Ratio"),
-    Bar("2 MiB loads on one host, against Redis", LOADS, "Loads alone, same host, keys", "2 MiB"),
-    Bar("2 MiB loads over TCP, against Redis", LOADS, "Loads alone, remote", "2 MiB"),
-    Bar("256 KiB loads over TCP, against Redis", LOADS, "Loads alone, remote", "256 KiB"),
+    Bar("2 MiB loads on one host, against Redis", REDIS, "Same host, 2 MiB", LOADS),
+    Bar("2 MiB mixed work on one host, against Redis", REDIS, "Same host, 2 MiB", MIXED),
+    Bar("2 MiB loads over TCP, against Redis", REDIS, "Plain TCP, 2 MiB", LOADS),
+    Bar("2 MiB mixed work over TCP, against Redis", REDIS, "Plain TCP, 2 MiB", MIXED),
+    Bar("256 KiB mixed work over TCP, against Redis", REDIS, "Plain TCP, 256 KiB", MIXED),
 )
 
 

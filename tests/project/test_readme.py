@@ -12,6 +12,12 @@ from benchmarks import readme_plot
 README = (Path(__file__).resolve().parents[2] / "README.md").read_text(encoding="utf-8")
 
 
+def test_commands_limits_and_plot_precede_the_examples():
+    parts = "$ make demo", "$ make test", "## Status and limits", "docs/results.svg", "### Serve"
+    positions = list(map(README.index, parts))
+    assert positions == sorted(positions)
+
+
 def test_four_uses_come_first():
     top = README.partition("\n## How it works")[0].splitlines()
     assert [line[4:] for line in top if line.startswith("### ")] == [
@@ -41,10 +47,10 @@ def test_examples_need_no_horizontal_scrolling():
 def test_plot_shows_the_published_results():
     page, plot = (file.read_text(encoding="utf-8") for file in (readme_plot.PAGE, readme_plot.PLOT))
     assert plot == readme_plot.draw_plot(page), "run `make reference`"
-    host, remote = (
-        re.findall(r"(\d\.\d\d) \(", re.search(rf"Loads alone, {path} +\|.*", page)[0])
-        for path in ("same host, keys", "remote")
+    host, remote, small = (
+        re.findall(r"(\d\.\d\d) \(", re.search(rf"\| {row} +\|.*", page)[0])
+        for row in ("Same host, 2 MiB", "Plain TCP, 2 MiB", "Plain TCP, 256 KiB")
     )
     shown = re.findall(r">([\d.]+)&#215;", plot)
-    assert shown[-3:] == [host[1], remote[1], remote[0]]
+    assert shown[-5:] == [*host[:2], *remote[:2], small[1]]
     assert min(map(float, shown)) < 1, "the plot must show a case that pinfold loses"
