@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+import pinfold
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(
     [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "specs").rglob("*.md")]
@@ -26,3 +28,22 @@ def test_site_menu_lists_each_page_once() -> None:
         re.MULTILINE,
     )
     assert sorted(listed) == [page.relative_to(ROOT).as_posix() for page in PAGES]
+
+
+EARLIER_RELEASE = re.compile(
+    r"\b(?:[Rr]eleases?|of|than|for|in|to|from) 0\.(\d)\b(?![.\d]| (?:m?s|GB))"
+)
+RELEASE_HISTORY = ROOT / "CHANGELOG.md", ROOT / "specs" / "compatibility.md"
+UPGRADE_STEPS = re.compile(r"(?ms)^## Rolling upgrade$.*")
+
+
+def test_only_the_upgrade_pages_name_an_earlier_release() -> None:
+    this_release = int(pinfold.__version__.split(".")[1])
+    mentions = [
+        f"{page.name}: {match[0]}"
+        for page in PAGES
+        if page not in RELEASE_HISTORY
+        for match in EARLIER_RELEASE.finditer(UPGRADE_STEPS.sub("", page.read_text("utf-8")))
+        if int(match[1]) < this_release
+    ]
+    assert mentions == []
