@@ -250,7 +250,7 @@ def build_rate_table(runs: Runs) -> Table:
 
 def build_floor_table(floors: dict[int, list[float]]) -> Table:
     row = "One copy and one hash on one core", *[f"{median(floors[size]):.1f}" for size in SIZES]
-    return Table("The host's limit, in GB/s", ("Chunk size", *SIZES.values()), [row])
+    return Table("One core's limit, in GB/s", ("Chunk size", *SIZES.values()), [row])
 
 
 def _measure_mixes(system: str, workload: Workload, seconds: float) -> list[Measurement]:
