@@ -20,7 +20,7 @@ from pinfold.transport.envelope import RunItem
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, connect_stream
 from tests.support.launcher import constants
-from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters
+from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters, wait_until
 
 NUMBERS = count()
 WAIT_FOR_STALLED_WRITERS = {"pinfold.loops.node.stream_threads:STALL_S": 600}
@@ -80,8 +80,14 @@ def connect(cluster, role="client:a", *, is_remote=False, **config):
 
 
 def find_address(cluster, cache):
-    cache.stat(node := cluster.nodes["n1"].endpoint)
-    return cache._loop._wire.find_stream_address(node)
+    """Wait for the node's stream address, which a client has only while its link is up."""
+    node = cluster.nodes["n1"].endpoint
+
+    def ask_node():
+        cache.stat(node)
+        return cache._loop._wire.find_stream_address(node)
+
+    return wait_until(ask_node, "the node offers streams")
 
 
 def open_stream(address):
