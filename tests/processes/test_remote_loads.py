@@ -8,6 +8,7 @@ from itertools import count
 
 import numpy as np
 import pytest
+import xxhash
 
 import pinfold
 from pinfold.backends import checksums
@@ -53,6 +54,31 @@ def small_cluster():
         yield started
 
 
+@pytest.fixture
+def hashed(monkeypatch):
+    """The sizes of the inputs that reach xxhash in this process, by whichever path."""
+    sizes = []
+    make_hasher = xxhash.xxh3_64
+    hash_whole = xxhash.xxh3_64_intdigest
+
+    def record(data):
+        sizes.append(len(data))
+        return data
+
+    class RecordingHasher:
+        def __init__(self):
+            self.hasher = make_hasher()
+            self.intdigest = self.hasher.intdigest
+
+        def update(self, data):
+            self.hasher.update(record(data))
+
+    monkeypatch.setattr(xxhash, "xxh3_64", RecordingHasher)
+    monkeypatch.setattr(xxhash, "xxh3_64_intdigest", lambda data: hash_whole(record(data)))
+    monkeypatch.setattr(checksums, "_functions", {})  # they are bound to the real library
+    return sizes
+
+
 async def load_with_asyncio(endpoint, key, buffer):
     async with pinfold.connect_async(endpoint) as cache:
         return await cache.get_into(key, buffer)
@@ -64,17 +90,10 @@ async def load_with_asyncio(endpoint, key, buffer):
     [(100,), (5 * MIB,), (3 * MIB, 1, 70 * KIB, 5, MIB), (40 * KIB,) * 100],
     ids=["inline", "one large block", "uneven blocks", "many requests"],
 )
-def test_every_call_fills_the_buffer_and_hashes_it_once(
-    cluster, cache, monkeypatch, sizes, is_list
-):
+def test_every_call_fills_the_buffer_and_hashes_it_once(cluster, cache, hashed, sizes, is_list):
     key = make_key(len(sizes))
     blocks = list(map(os.urandom, sizes))
-    hashed = []
     cache.put_cache(key, blocks)
-    hash_block = checksums.get_checksum_function("xxh3")
-    monkeypatch.setitem(
-        checksums._functions, "xxh3", lambda *args: hashed.append(len(args[0])) or hash_block(*args)
-    )
     for load in (
         lambda buffer: cache.get_into(key, buffer),
         lambda buffer: cache.load_prefix([key], [buffer])[0],
@@ -85,7 +104,8 @@ def test_every_call_fills_the_buffer_and_hashes_it_once(
         buffers = list(map(bytearray, sizes if is_list else [sum(sizes) + 7]))
         got = load(buffers if is_list else buffers[0])
         assert b"".join(buffers) == b"".join(blocks) + bytes(0 if is_list else 7)
-        assert (list(got.data), sum(hashed)) == (blocks, sum(sizes))
+        assert list(got.data) == blocks
+        assert sum(hashed) == sum(sizes)
 
 
 @pytest.mark.parametrize(("is_strided", "limit"), [(False, MIB), (True, 64 * MIB)])
