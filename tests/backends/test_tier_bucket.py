@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -30,6 +31,7 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
+from tests.compatibility.releases import ROOT, run_server
 from tests.support import partial_hits
 from tests.support.processes import PINFOLD, make_cli_runner, suspend, wait_until
 from tests.support.seaweed import BUCKET, fetch, observe_downloads, run_seaweed
@@ -188,6 +190,31 @@ def test_bucket_misconfiguration_gives_clear_error(
         [PINFOLD, "node", "--name", "n1"], capture_output=True, text=True, timeout=60, check=False
     )
     assert (node.returncode, message in node.stderr, "Traceback" in node.stderr) == (1, True, False)
+
+
+def test_commands_of_the_capacity_guide_use_the_bucket(bucket_url, tmp_path, capfd, monkeypatch):
+    guide = (ROOT / "docs" / "operations" / "capacity.md").read_text(encoding="utf-8")
+    block = guide.partition("### Object storage")[2].split("```")[1]
+    block = block.replace("s3://cache/kv", bucket_url)
+    needed = {"AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
+    assert set(re.findall(r"(AWS_\w+)=", block)) == needed  # `s3_server` has set them
+    monkeypatch.chdir(tmp_path)
+
+    with monkeypatch.context() as patch:
+        patch.setenv(*re.search(r"\$ (\w+)=(\S+) pinfold doctor\n", block).groups())
+        cli = make_cli_runner(capfd, ["--endpoints", f"ipc://{tmp_path}/unused"])
+        findings = cli("doctor", code=None).out  # its other findings depend on the host
+    assert f"{bucket_url} is readable and writable" in findings
+
+    up = re.search(r"\$ pinfold (up .*)", block)[1].split()
+    with (
+        run_server(ROOT, *up) as ready,
+        pinfold.connect(ready["endpoint"], timeout_ms=60_000) as cache,
+    ):
+        cache.put_cache(make_key(0), [b"k", b"v"])
+        cache.move_cache(make_key(0), "cold")
+        wait_until(BucketStore(bucket_url).copies, "the bucket has the group")
+        assert list(cache.get_cache(make_key(0)).data) == [b"k", b"v"]
 
 
 @pytest.mark.server_warns("storage I/O failed")
