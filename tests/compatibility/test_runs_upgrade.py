@@ -120,8 +120,32 @@ def test_old_directory_refuses_the_store_until_runs_are_drained(release):
         assert (load(cache, singles), load(cache, keys)) == (2, 0)
 
 
+def test_old_directory_opens_the_store_after_nodes_stopped_around_a_drain(release):
+    with MixedCluster(OPTIONS, release, set()) as cluster:
+        store(cluster.connect(), singles := make_chain(2), run=1)
+        cluster.terminate("n1")
+        assert run_cli("--config", cluster.config_file, "drain-runs").stdout == "runs drained\n"
+        cluster.terminate("n2")
+        cluster.terminate("directory")
+        for name in "directory", "n1", "n2":
+            cluster.old.add(name)
+            cluster.restart(name)
+        cluster.wait_ready()
+        assert load(cluster.connect(), singles) == 2
+
+
 class TestStandby:
     pytestmark = NEEDS_ETCD
+
+    def test_old_standby_takes_over_while_a_node_is_stopped(self, release):
+        options = ClusterOptions(("n1",), values=VALUES, keys=True, directories=2, etcd_members=1)
+        with MixedCluster(options, release, {"directory2"}) as cluster:
+            await_standby(cluster)
+            cluster.terminate("n1")
+            cluster.terminate("directory")
+            cluster.restart("n1")
+            cluster.wait_ready()
+            assert (cluster.leader(), store_new_chain(cluster)) == ("directory2", [1] * 4)
 
     def test_runs_wait_for_an_old_standby_which_can_return_after_a_drain(self, release):
         values = VALUES | {"etcd.lease": "2s"}

@@ -229,7 +229,8 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         refuse_incarnation(ctx, event.node, event.incarnation, event.address)
         return
     if event.last:
-        expire_node_lease(ctx, evolve(node, stopped=True))
+        # Like a run, a recorded stop needs a format that release 0.4 cannot read (RUN-3).
+        expire_node_lease(ctx, node, stopped=state.may_add_runs)
         return
     leases.renew_node_lease(ctx, node.name)
     link = state.links.get(node.name) or NodeLink()
@@ -341,7 +342,7 @@ def find_live_node(ctx: StepContext, name: NodeName, incarnation: int) -> Node |
     return node
 
 
-def expire_node_lease(ctx: StepContext, node: Node) -> None:
+def expire_node_lease(ctx: StepContext, node: Node, *, stopped: bool = False) -> None:
     """End a node's lease, and start updating the records of its copies.
 
     INCOMING and FREEING copies are removed, all others become absent, and holds remain.
@@ -353,7 +354,8 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
         and not state.copies_at.get(node.name)
         and node.name not in state.comparing
     )
-    expired = evolve(node, alive=False, retired=node.draining and is_empty)
+    # Always set `stopped`: an older directory does not clear it when the node returns.
+    expired = evolve(node, alive=False, retired=node.draining and is_empty, stopped=stopped)
     state.nodes[node.name] = expired
     ctx.persist.append((effects.NODES, node.name, expired))
     state.node_due.pop(node.name, None)

@@ -131,11 +131,20 @@ def handle_drain_runs(ctx: StepContext, body: DrainRuns) -> DrainAccepted:
             if state.groups[group_id].spec.members:
                 migration.handle_evict(ctx, Evict(group_id, wait=True))
         if not state.run_count:
-            for key, stored in list(state.answers.items()):
-                if (answer := _without_runs(stored.answer)) != stored.answer:
-                    state.answers[key] = evolve(stored, answer=answer)
-                    ctx.persist.append((effects.ANSWERS, key, state.answers[key]))
+            _clear_fields_of_newer_format(ctx)
     return DrainAccepted(NodeName(""), state.run_count, ctx.revision)
+
+
+def _clear_fields_of_newer_format(ctx: StepContext) -> None:
+    state = ctx.state
+    for key, stored in list(state.answers.items()):
+        if (answer := _without_runs(stored.answer)) != stored.answer:
+            state.answers[key] = evolve(stored, answer=answer)
+            ctx.persist.append((effects.ANSWERS, key, state.answers[key]))
+    for name, node in sorted(state.nodes.items()):
+        if node.stopped:
+            state.nodes[name] = evolve(node, stopped=False)
+            ctx.persist.append((effects.NODES, name, state.nodes[name]))
 
 
 def _without_runs(value: Any) -> Any:
