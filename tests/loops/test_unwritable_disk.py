@@ -162,3 +162,11 @@ def test_store_is_reported_until_it_accepts_writes():
     assert not list_symptoms(cluster)
     (result,) = cluster.run([Do(commands.Move(group_id(keys[-1]), STORE))])
     assert isinstance(result, Done)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_put_that_prefers_the_disk_succeeds_before_the_fault_is_detected(nodes):
+    cluster = Cluster(nodes=nodes, dram=DRAM, ssd=SSD, spill=False)
+    refuse_writes(cluster, DISK, spares_probes=True)
+    keys = cluster.put(cluster.make_prompt(1), tier=Tier.SSD)
+    assert cluster.load(keys) == 1
