@@ -6,7 +6,7 @@ from enum import Enum, IntEnum, auto
 from math import inf
 from typing import Final
 
-from pinfold.core.answers import Described, NodeLine
+from pinfold.core.answers import CopyLine, Described, NodeLine
 from pinfold.core.commands import Spec
 from pinfold.core.ids import INCOMING, REPLICA, RETIRING, SLOT_BYTES, NodeName
 from pinfold.core.limits import limits_of
@@ -130,13 +130,16 @@ def _find_quota_copies(model: ModelState, tenant: str, quota_slots: int) -> int:
     return max(1, all_records * quota_slots // all_slots)
 
 
+def _is_future_replica(group: Described, copy: CopyLine) -> bool:
+    return copy.role is INCOMING and copy.copy != group.move
+
+
 def _count_charged_copies(view: View, group: Described) -> int:
     """A live group counts once, and again for each replica and each pinned retiring copy."""
     count = 1 if view.is_live(group.spec.group) else 0
     for copy in group.copies:
-        is_future_replica = copy.role is INCOMING and copy.copy != group.move
         is_kept_by_pin = copy.role is RETIRING and copy.pins > 0
-        if copy.role is REPLICA or is_future_replica or is_kept_by_pin:
+        if copy.role is REPLICA or _is_future_replica(group, copy) or is_kept_by_pin:
             count += 1
     return count
 
@@ -185,16 +188,29 @@ def is_under_pressure(model: ModelState, spec: Spec, location: NodeName, view: V
     arriving = requested if after.store else requested + background
     is_out_of_records = model.view.status.groups * FULL >= settings.high * settings.groups_max
     is_flushing = location in model.hosts and model.hosts[location].is_flushing
-    # At worst each requested slot is a copy of its own, and background work adds one.
-    new_copies = requested + 1
+    # At worst each requested slot is a copy of its own, and background work adds one more.
+    started = _list_new_replica_slots(model, tenant, view)
+    new_copies = requested + len(started) + 1
+    new_slots = requested + sum(started) + background
     return (
         is_out_of_records
         or is_flushing
         or _passes_low_watermark(model, before, arriving)
         or _passes_low_watermark(model, after, arriving)
         or is_quota_uncertain(model, tenant)
-        or exceeds_quota(model, tenant, requested + background, new_copies, settings.high)
+        or exceeds_quota(model, tenant, new_slots, new_copies, settings.high)
     )
+
+
+def _list_new_replica_slots(model: ModelState, tenant: str, view: View) -> list[int]:
+    """Return the size of each replica that this change has started. One tick can start several."""
+    return [
+        group.spec.slots
+        for group in view.groups.values()
+        if group.spec.key.tenant == tenant
+        for copy in group.copies
+        if _is_future_replica(group, copy) and copy.copy not in model.view.copies
+    ]
 
 
 def _estimate_background_slots(model: ModelState, location: NodeLine) -> int:
