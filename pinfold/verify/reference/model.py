@@ -14,7 +14,7 @@ from attrs import asdict, define, evolve
 
 from pinfold.core import answers, commands
 from pinfold.core.errors import DOOR
-from pinfold.core.ids import GroupId, NodeName
+from pinfold.core.ids import FREEING, GroupId, NodeName
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Register
 from pinfold.verify.reference import capacity, data
@@ -212,6 +212,10 @@ class Reference(ModelState):
             self._await_wanted_copies()
         else:
             self.awaited = {}
+        # The backup's deletions in shared stores continue, even of objects that were adopted since.
+        for copy in view.copies.values():
+            if copy.store and copy.role is FREEING:
+                self.awaited.pop(copy.copy, None)
         self.is_adopting = adopt
         self.view = view
         self._load_backup(backup or Reference(self.settings, view))
