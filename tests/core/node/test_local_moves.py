@@ -70,6 +70,19 @@ def test_coldest_copies_are_demoted_to_low_watermark() -> None:
     assert (response.tier, response.data[0]) == (Tier.SSD, block_content("1", 0))
 
 
+def test_demotions_wait_until_the_disk_is_writable() -> None:
+    world = NodeHarness()
+    world.register()
+    world.step(events.WritabilityChanged(Tier.SSD, is_writable=False))
+    for number in range(1, 5):
+        world.put(make_copy_id(number), str(number))
+    assert not world.pending_operations(CloneInstance)
+    world.step(events.WritabilityChanged(Tier.SSD, is_writable=True))
+    world.step(events.Tick())
+    world.complete_all_io()
+    assert list_tiers_of_copy(world, C1) == [Tier.SSD]
+
+
 def test_recently_read_copy_is_not_demoted() -> None:
     world = NodeHarness()
     world.register()
