@@ -13,6 +13,7 @@ from pinfold import CallFailed, Connection, connect
 from pinfold.core.client.rpc import STREAMED_BYTES_MIN
 from pinfold.core.errors import InvariantViolation
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.system.clock import monotonic
 from pinfold.verify.simulator.calls import expiry, prompts, puts, queries, steps
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.execution import (
@@ -25,6 +26,7 @@ from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault, Value
 from pinfold.verify.simulator.calls.prompts import NODES, draw_key
 from pinfold.verify.simulator.config import Rng
 from tests.support.awaiting import AwaitingConnection
+from tests.support.processes import WAIT_S
 
 DICE = st.integers(0, 2**32)
 STEPS = st.sampled_from([step for step, weight in steps.WEIGHTS.items() for _ in range(weight)])
@@ -168,8 +170,9 @@ class Processes:
         self.victims = list(victims)
 
     def connect(self, name, **values):
+        # A client learns of lost holds at its next renewal, so the lease sets that wait.
         return self.open_connection(
-            self.cluster.endpoint, timeout_ms=30_000, lease_ms=60_000, **values
+            self.cluster.endpoint, timeout_ms=30_000, lease_ms=15_000, **values
         )
 
     def cancel(self, rng, future):
@@ -189,8 +192,8 @@ class Processes:
         self.cluster.wait_ready()
 
     def wait_until_passes(self, check):
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
+        deadline = monotonic() + WAIT_S
+        while monotonic() < deadline:
             with suppress(InvariantViolation, CallFailed):
                 return check()
             time.sleep(0.02)
