@@ -6,6 +6,7 @@ A fork server imports this module once. The results come from the runtime's own 
 import ctypes
 import multiprocessing
 import time
+from unittest.mock import patch
 
 import torch
 import vllm.v1.worker.gpu_worker  # noqa: F401  imported before the fork, to save time
@@ -124,6 +125,20 @@ class SimulatedEngine:
             time.sleep(0.002)
         return [output.num_cached_tokens for output in outputs]
 
+    def admit_in_order(self):
+        """Return a context in which a pending lookup counts as a miss.
+
+        Otherwise, the host's timing decides which new prompts share a step.
+        """
+        connector = self._core.scheduler.connector
+        look_up = connector.get_num_new_matched_tokens
+
+        def miss_if_pending(*arguments):
+            tokens, is_async = look_up(*arguments)
+            return tokens or 0, is_async
+
+        return patch.object(connector, "get_num_new_matched_tokens", miss_if_pending)
+
     def count_dropped_chunks(self):
         return sum(
             metric.value
@@ -154,7 +169,8 @@ def queue_eight_prompts(model, step_s, copy_s, **options):
     prompts = [make_prompt(number, 3_000 + 137 * number) for number in range(8)]
     engine.device.token_s = step_s / SIMULATED_ENGINE["max_num_batched_tokens"]
     engine.device.copy_s = copy_s
-    engine.ask(*prompts, tokens=4)
+    with engine.admit_in_order():
+        engine.ask(*prompts, tokens=4)
     idle_waits_s = list(engine.device.idle_waits_s)
     engine.device.token_s = engine.device.copy_s = 0
     cached = engine.ask(*prompts)
