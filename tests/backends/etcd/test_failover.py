@@ -112,7 +112,8 @@ def test_leader_yields_to_a_standby_that_reaches_more_nodes():
             expected = [f"node n2 <-> directory {address}"]
             cluster.wait_until(lambda: list_broken_links(read_counters(cluster)) == expected)
             assert cluster.leader() != leader
-            cache = cluster.connect()
+            cluster.wait_ready()
+            cache = cluster.connect(timeout_ms=30_000)
             cache.put_cache(make_cache_key(1), [BLOCK], copies=2)
 
 
