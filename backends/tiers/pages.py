@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import ctypes
 import mmap
-import os
 from collections.abc import Callable
-from threading import Event, get_native_id
+from threading import Event
 from typing import Final
 
 HUGE_PAGE_BYTES: Final = 2**21
@@ -22,8 +21,8 @@ _MREMAP_TO_ADDRESS: Final = 3
 
 def prefault_pages(memory: mmap.mmap, should_stop: Callable[[], bool], done: Event) -> None:
     """Fault in a shared mapping, and set `done`. An older kernel leaves that to the first use."""
-    # Low priority is safe: a thread that needs a page sooner faults it in itself.
-    os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
+    # Keep the normal priority: this thread takes the GIL and the kernel's lock on the address
+    # space, so the whole node would wait while a busy host starves it.
     libc = ctypes.CDLL(None)
     pointer = ctypes.c_void_p
     size_t = ctypes.c_size_t

@@ -4,8 +4,10 @@ import mmap
 import os
 import sys
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import numpy
@@ -24,6 +26,7 @@ from pinfold.backends.tier import (
 )
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.memory_tier import PhantomTier
+from pinfold.backends.tiers.pages import HUGE_PAGE_BYTES, prefault_pages
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier, manifest_hash
 from pinfold.testing.samples import Sample, make_sample
@@ -238,3 +241,16 @@ def test_direct_write_allocates_no_page(monkeypatch):
         allocated = os.fstat(file.fileno()).st_blocks
         os.pwrite(file.fileno(), b"x" * (end - start), start)
         assert os.fstat(file.fileno()).st_blocks == allocated
+
+
+def test_prefaulting_keeps_the_threads_priority():
+    """On a busy host, a thread of low priority would keep the GIL from the node for seconds."""
+
+    def measure_priority_change():
+        before = os.getpriority(os.PRIO_PROCESS, 0)  # on Linux, that of the calling thread
+        with mmap.mmap(-1, HUGE_PAGE_BYTES) as memory:
+            prefault_pages(memory, lambda: False, Event())
+        return os.getpriority(os.PRIO_PROCESS, 0) - before
+
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(measure_priority_change).result() == 0
