@@ -71,10 +71,13 @@ class ReadAttempt:
         `fill` or `fill_start` receives their bytes, unless those have already arrived.
         """
         checksums: list[int] = []
+        pieces = _group_into_pieces(response.data)
         try:
-            for piece in _group_into_pieces(response.data):
+            for piece in pieces:
                 checksums += fill_and_compute_checksums(response.checksum, piece, fill, fill_start)
         except TierRefused:  # the algorithm is not installed, which the caller's own check reports
+            for piece in pieces:
+                fill(*piece)  # or the stream would take these bytes for its next message
             return False
         if tuple(checksums) != response.checksums:
             return False

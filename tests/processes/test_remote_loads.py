@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sys
 import tracemalloc
 from concurrent.futures import wait
 from itertools import count
@@ -12,9 +13,11 @@ import xxhash
 
 import pinfold
 from pinfold.backends import checksums
+from pinfold.backends.tier import TierRefused
 from pinfold.core.evolve import evolve
 from pinfold.core.requests import Blocks
 from pinfold.engines.chunks import view_memory_at_address
+from pinfold.loops.streams.pool import StreamPool
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
@@ -232,3 +235,20 @@ def test_slow_writer_never_overwrites_the_next_group(small_cluster):
     # The relay still delivers what it has buffered, and then closes the connection.
     small_cluster.wait_until(lambda: not cache.stat(small_cluster.nodes["n1"].endpoint).guards)
     assert bytes(cache.get_cache(after).data[0]).count(b"n") == size
+
+
+def test_missing_checksum_library_breaks_no_stream(cluster, monkeypatch):
+    """Unread bytes of the refused blocks would be taken for the node's next message."""
+    failures = []
+    monkeypatch.setattr(StreamPool, "_record_failure", lambda *args, **_: failures.append(args))
+    blocks = [os.urandom(size) for size in (MIB, KIB, KIB, KIB)]  # several pieces in one response
+    key = make_key(len(blocks))
+    with pinfold.connect(cluster.endpoint, timeout_ms=60_000) as cache:
+        cache.put_cache(key, blocks, checksum=checksums.DEVICE_CHECKSUM)
+        with monkeypatch.context() as patch:
+            patch.setattr(checksums, "_functions", {})
+            patch.setitem(sys.modules, "numpy", None)
+            with pytest.raises(TierRefused, match="needs the package numpy"):
+                cache.get_cache(key)
+        assert list(cache.get_cache(key).data) == blocks
+    assert failures == []
