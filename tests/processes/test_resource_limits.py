@@ -43,7 +43,11 @@ def test_servers_keep_their_data_and_recover(resource):
             purge = cache.purge("t", "other").purge
             for client in cache, cluster.connect("late"):
                 put = client.put_many([(new, [make_block(new)])], tier=Tier.SSD, timeout_ms=1_500)
-                assert isinstance(put[0], pinfold.CallFailed)
+                if not isinstance(put[0], pinfold.CallFailed):
+                    # The tier is a preference, and DRAM needs no new file or thread.
+                    assert resource != "memory"
+                    assert cache.locate_many([new])[0].tier is Tier.DRAM
+                    assert cache.get_cache(new).data[0] == make_block(new)
                 got = client.get_many([disk], timeout_ms=1_500)[0]
                 assert isinstance(got, pinfold.CallFailed) or got.data[0] == make_block(disk)
             assert cache.get_cache(memory).data[0] == make_block(memory)
