@@ -48,9 +48,8 @@ def test_old_standby_takes_over_from_new_leader_and_back(release):
 def test_leader_that_old_nodes_do_not_know_hands_back(release):
     with make_cluster(release, ("old",), {"old"}, {"old"}) as cluster:
         await_standby(cluster)
-        assert (
-            "old is too old to learn" in run_cli("--config", cluster.config_file, "doctor").stdout
-        )
+        findings = run_cli("--config", cluster.config_file, "--timeout=20s", "doctor").stdout
+        assert "old is too old to learn" in findings
         cluster.terminate("directory")
         cluster.wait_until(lambda: not cluster.status(30_000).nodes[0].alive)
         cluster.restart("directory")

@@ -112,7 +112,7 @@ def test_four_host_guide_runs_as_printed(network):
     for host in hosts.values():
         assert host.run("ss", "-Htn", "state", "established", f"sport = {ports[-1]}"), "no stream"
 
-    doctor = "pinfold", "--config=/etc/pinfold/pinfold.toml", "doctor"
+    doctor = "pinfold", "--config=/etc/pinfold/pinfold.toml", "--timeout=5s", "doctor"
     allow_only(hosts["h3"], ports[:-1])
     (failure,) = re.findall(r"(?m)^fail.*", first.run(*doctor, environment=sizes, code=1))
     assert re.search(f"no streams to h3.* port {ports[-1]}", failure)
@@ -139,4 +139,5 @@ def test_streams_work_through_a_port_mapping(network, capfd):
     engine("load", "prompt")
     sockets = first.run("ss", "-Htni", "dport = 8402")
     assert sum(map(int, re.findall(r"bytes_received:(\d+)", sockets))) > 2 * CHUNK_BYTES
-    assert "no streams" not in first.run("pinfold", "--endpoints=h1:7400", "doctor")
+    findings = first.run("pinfold", "--endpoints=h1:7400", "--timeout=20s", "doctor")
+    assert "no streams" not in findings

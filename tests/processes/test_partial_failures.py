@@ -60,7 +60,7 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
         cluster.wait_until(lambda: (cluster.figures()["node/n2"] or {}).get("process.ready") == 0)
         main([*config, "status", "--json"])
         assert "n2" in json.loads(capsys.readouterr().out)["unhealthy"]
-        assert main([*config, "doctor"]) == 1
+        assert main([*config, "doctor", "--timeout=5s"]) == 1
         assert "n2: receives nothing from the directory" in capsys.readouterr().out
 
 

@@ -139,7 +139,7 @@ def test_doctor_accepts_the_port_of_a_running_cell(tmp_path, capfd):
     cli = make_cli_runner(capfd)
     port = find_free_port()
     cli("site", str(tmp_path), "--endpoints", f"127.0.0.1:{port}", "--dram", "8MiB")
-    config = ("--config", f"{tmp_path}/pinfold.toml")
+    config = ("--config", f"{tmp_path}/pinfold.toml", "--timeout=20s")
     command = [PINFOLD, *config, "directory"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as process:
         try:

@@ -71,7 +71,7 @@ def test_only_node_stays_in_service_and_is_reported(capsys):
 
         def check_health():
             assert cluster.figures()["node/n1"]["process.ready"]
-            for command in (["status", "--check"], ["doctor"]):
+            for command in (["status", "--check"], ["doctor", "--timeout=20s"]):
                 assert main([*config, *command]) == 1
                 assert "disk refuses writes" in capsys.readouterr().out
 

@@ -20,7 +20,7 @@ VALUES = {"node.dram": "16MiB", "node.ssd": "0", "etcd.lease": "2s"}
 
 def run_doctor(cli, *arguments, code=0):
     """Return the findings about etcd, the store and the standbys, one per line."""
-    findings = cli(*arguments, "doctor", "--json", code=code).data["findings"]
+    findings = cli(*arguments, "doctor", "--json", "--timeout=20s", code=code).data["findings"]
     subjects = ("etcd", "store", "standby", "directory", "port")
     return "\n".join(" ".join(each.values()) for each in findings if each["what"] in subjects)
 
