@@ -81,10 +81,13 @@ class References:
         return {"speculation": NGRAM, "mtp": MTP | changes}.get(variation.task)
 
     def get_engine(self, variation, weights, setting):
-        """The reference has no draft model, which must change no token."""
+        """The reference has no draft model, which must change no token, except for MTP."""
         options = TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
         if not setting.is_neutral and not setting.draft:
             options |= setting.flags | {"environment": setting.environment}
+        if variation.task == "mtp":
+            # Even without a cache, MTP moves the recurrent model's log probabilities by 0.4.
+            options["speculative_config"] = self.make_speculative_config(variation, setting)
         key = self.get_model(variation, weights), str(options)
         if key not in self._engines:
             started = start_engine(key[0], "", kv_transfer_config=None, **options)
