@@ -70,6 +70,10 @@ class ServiceScore:
             f"{', '.join(self.named) or 'none'}"
         )
 
+    @property
+    def is_slow(self) -> bool:
+        return any(ratio > SLOWDOWN_MAX for ratio in self.slowdown.values())
+
     def list_missed_service_targets(self, faulty: str = "") -> list[str]:
         """Describe each availability or latency target that was missed.
 

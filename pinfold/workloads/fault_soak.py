@@ -10,7 +10,7 @@ fault is measured for 8 seconds, and requires:
 - Success: 99% of the reads from healthy nodes and, if the directory is healthy, of all puts without
   a node preference.
 - Latency: The median of those reads, and that of those puts, is at most twice the fault-free
-  median. This needs a quiet host.
+  median. This needs a quiet host, so a fault is repeated if steal time can explain the miss.
 - Diagnosis: `pinfold status` names the faulty component (not required for `bandwidth`), and its
   symptoms end after the fault.
 - Holds: A pin is lost only with the DRAM of a killed node, or with a session that was cut off for
@@ -27,6 +27,7 @@ import json
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
+from itertools import count
 from typing import Final, NamedTuple
 
 from attrs import asdict, evolve
@@ -46,6 +47,7 @@ from pinfold.workloads.report import FaultRecord, Sample
 from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
 from pinfold.workloads.status_poller import StatusPoller
+from pinfold.workloads.steal_time import measure_stolen_share, read_cpu_ticks
 from pinfold.workloads.workers import run_module
 
 SETTINGS: Final = {
@@ -60,6 +62,9 @@ GROUP_BLOCKS, BLOCK_BYTES = 4, 20 << 10
 """A group exceeds the transport's `parcel_bytes`, so that it travels on a stream."""
 BASELINE_S = 4
 MEASURED_S = 8
+STOLEN_SHARE_MAX: Final = 0.1
+ATTEMPTS_MAX: Final = 8
+"""Enough to outlast a burst of steal time of a few minutes. The last attempt always counts."""
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 BUCKET_CONNECTIONS_IDLE_MAX: Final = 8
 """By default, a node keeps every connection of a burst to the bucket open for 90 seconds. That
@@ -195,9 +200,9 @@ class FaultSoak(SoakRun):
         return options
 
     def _shuffle_scenarios(self) -> Iterator[tuple[str, FaultScenario]]:
-        while True:
+        for completed_passes in count():
             for each in self._random.sample(self._scenarios, len(self._scenarios)):
-                if len(self.report.faults) >= len(self._scenarios) and self._fraction_done() >= 1:
+                if completed_passes and self._fraction_done() >= 1:
                     return
                 yield each
 
@@ -261,7 +266,31 @@ class FaultSoak(SoakRun):
     def _run_scenario(
         self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
     ) -> None:
-        a, b = self._random.sample(NODES, 2)
+        nodes = self._random.sample(NODES, 2)
+        attempt = 1
+        while not self._check_fault(cluster, load, kind, scenario, nodes, attempt=attempt):
+            attempt += 1
+            load.replace_oldest_pinned_groups()
+            # Reopens the streams. These calls stay out of the baseline, which they would inflate.
+            load.run(BASELINE_S)
+            self._last_progress_at = monotonic()
+            self._check_for_crash_or_stall(cluster)
+
+    def _check_fault(
+        self,
+        cluster: ChaosCluster,
+        load: OpenLoopLoad,
+        kind: str,
+        scenario: FaultScenario,
+        nodes: Sequence[str],
+        *,
+        attempt: int,
+    ) -> bool:
+        """Inject a fault, and heal it. Return False if its latency must be measured again.
+
+        All other requirements apply to every attempt.
+        """
+        a, b = nodes
         faulty = scenario.faulty.format(a=a)
         fault = FaultRecord(f"{kind} {scenario.location.format(a=a, b=b)}", load.tally.requests)
         self.report.faults.append(fault)
@@ -270,14 +299,20 @@ class FaultSoak(SoakRun):
         on_disk = scan_disk_copies(self.data / a) if a in killed else {}
         self.report.kills += len(killed)
         self.report.pauses += kind == "pause"
+        ticks = read_cpu_ticks()
         calls = load.run(
             MEASURED_S,
             unscored_s=2 * cluster.config.settings.directory_config().node_lease_ms / 1_000,
         )
+        stolen = measure_stolen_share(ticks)
         service = score_availability(calls, self._baseline, [faulty] if scenario.excused else [])
         service.named = _list_unhealthy_components(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
-        self._log(f"{fault.name}: {service}")
+        self._log(f"{fault.name}: {service}; steal time {stolen:.0%}")
+        must_repeat = service.is_slow and stolen > STOLEN_SHARE_MAX and attempt < ATTEMPTS_MAX
+        if must_repeat:
+            self._log(f"{fault.name}: repeating it, because the hypervisor withheld CPU time")
+            service = evolve(service, slowdown={})
         for problem in service.list_missed_service_targets(faulty if scenario.detectable else ""):
             self._record_violation(f"{fault.name}: {problem}")
         healed = monotonic()
@@ -300,6 +335,7 @@ class FaultSoak(SoakRun):
                         f"DUR-1: {fault.name}: the pin on {put.group.hex()} at {node} was lost"
                     )
         fault.recovery_s = monotonic() - healed
+        return not must_repeat
 
 
 def _count_streamed_bytes(cluster: ChaosCluster) -> int:
