@@ -29,7 +29,7 @@ class WriteBehindHost(AsyncHost):
 
     def make_directory(self) -> Any:
         loop = asyncio.get_running_loop()
-        queue = asyncio.Queue()
+        queue = self.queue = asyncio.Queue()
         host = self
 
         class Store(DictStore):
@@ -38,13 +38,20 @@ class WriteBehindHost(AsyncHost):
 
         async def write_later(directory: Any) -> None:
             with suppress(OSError):
-                while not directory.stopped:
-                    await asyncio.to_thread(host.store.write, await queue.get())
+                while (rows := await queue.get()) is not None:
+                    await asyncio.to_thread(host.store.write, rows)
             directory._stop()
 
         directory = DirectoryEndpoint(Store(self.store))
         self.tasks["writer"] = asyncio.create_task(write_later(directory))
         return directory
+
+    async def kill(self, name):
+        await super().kill(name)
+        if name == "directory":
+            # If a kill lost writes too, timing would decide which violation the suite finds first.
+            self.queue.put_nowait(None)
+            await self.tasks["writer"]
 
 
 class EarlySendHost(AsyncHost):
