@@ -15,6 +15,7 @@ import pytest
 import pinfold
 from pinfold.loops.client.future import CallFuture
 from tests.support.processes import make_default_cluster, wait_until
+from tests.support.threads import list_running_threads
 
 # Python drops an interrupt that arrives in a finalizer.
 pytestmark = [
@@ -137,7 +138,7 @@ def test_interrupted_opening_frees_the_folder(tmp_path):
     open_cache()
     caches.pop().close()
     for _ in interrupt_everywhere(open_cache):
-        wait_until(lambda: caches or set(threading.enumerate()) <= before, "its threads end", 10)
+        wait_until(lambda: caches or list_running_threads() <= before, "its threads end", 10)
         while caches:
             caches.pop().close()
     caches.pop().close()

@@ -36,6 +36,7 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
 from tests.support.node_harness import NodeHarness
 from tests.support.processes import wait_until
+from tests.support.threads import list_running_threads
 
 put_sample = TierConformance.put
 N1 = NodeName("n1")
@@ -391,7 +392,7 @@ def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.M
         == 0
     )
     os.close(reader)
-    assert set(threading.enumerate()) <= before
+    assert list_running_threads() <= before
 
 
 def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
