@@ -1,5 +1,6 @@
 """Shared test configuration: Hypothesis profiles, command-line options, suites and fixtures."""
 
+import gc
 import os
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
@@ -147,6 +148,17 @@ def injected_mutant_fixture(request: pytest.FixtureRequest) -> Iterator[str]:
         pytest.fail(f"there is no mutant {name!r}", pytrace=False)
     with planted(name) if name else nullcontext():
         yield name
+
+
+@pytest.fixture
+def only_own_garbage() -> Iterator[None]:
+    """Hide the objects of earlier tests from the cycle collector.
+
+    Collecting them first is not enough, because a finalizer or a thread may release more later.
+    """
+    gc.freeze()
+    yield
+    gc.unfreeze()
 
 
 @pytest.fixture(name="traces")

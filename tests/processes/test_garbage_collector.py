@@ -21,6 +21,8 @@ from pinfold.verify.simulator.run import PROFILES, Run, build_action_table_for_p
 from tests.support.simulated_runs import generate_steps, run_steps
 from tests.support.zmq_harness import make_guard_released_response, make_node_stat_request
 
+pytestmark = pytest.mark.usefixtures("only_own_garbage")
+
 
 @contextmanager
 def capture_reference_cycles() -> Iterator[list[Any]]:

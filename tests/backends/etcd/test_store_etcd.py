@@ -279,6 +279,7 @@ def test_corrupt_etcd_journal_is_refused(etcd_server):
             store.load()
 
 
+@pytest.mark.usefixtures("only_own_garbage")
 def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
     with (
         EtcdServer(tmp_path, quota=600_000) as private_server,
