@@ -33,7 +33,7 @@ EXTENDED_TESTS = (
     "tests/backends/test_slab.py::test_concurrent_changes_never_tear_a_slab_read",
     "tests/backends/test_tier_ssd.py::test_kill_at_any_step_leaves_whole_copy_or_none",
     "tests/client/test_interrupts.py",
-    "tests/core/directory/test_check_walk.py",
+    "tests/core/directory/records/test_preconditions.py",
     "tests/core/test_mixed_sizes.py",
     "tests/loops/test_isolation.py",
     "tests/loops/test_slow_storage.py",

@@ -9,7 +9,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES, Group, GroupRecor
 from pinfold.core.evolve import evolve
 from pinfold.verify.checker.keys import make_durable_state_key
 from proofs import view
-from tests.core.directory.test_transitions import trigger_transition
+from tests.core.directory.records.test_transitions import trigger_transition
 from tests.support.directory_harness import group_id_of
 from tests.support.growing_records import GrowingHarness
 from tests.transport.test_formats import test_released_schema_is_only_extended

@@ -4,7 +4,7 @@ from pinfold.core import commands, orders
 from pinfold.core.directory.handlers import purging
 from pinfold.core.ids import Peer, Reason, State
 from pinfold.core.reports import Heartbeat, Inventory, Register
-from tests.core.directory.test_purge import query_purge_outcome, start_purge
+from tests.core.directory.handlers.test_purging import query_purge_outcome, start_purge
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of
 
 

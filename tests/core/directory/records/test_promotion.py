@@ -11,7 +11,7 @@ from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Created, EvictAccepted
 from pinfold.core.ids import CopyId, Reason, Role, State
-from tests.core.directory.test_migration import get_roles_by_copy
+from tests.core.directory.records.test_migration import get_roles_by_copy
 from tests.support.directory_harness import (
     MANIFEST,
     N1,

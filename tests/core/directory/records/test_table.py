@@ -361,7 +361,7 @@ def test_reference_model_detects_omitted_precondition(monkeypatch: pytest.Monkey
 
 
 def test_lifecycle_spec_matches_transition_table() -> None:
-    page = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
     assert page == lifecycle.format_lifecycle_page(), (
         "run python -m pinfold.verify.lifecycle > specs/lifecycle.md"
     )

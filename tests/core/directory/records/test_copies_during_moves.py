@@ -11,7 +11,7 @@ from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, Pinned, ReplicaAccepted, Told
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Reason, Role, State
-from tests.core.directory.test_migration import ABORTS, get_roles_by_copy
+from tests.core.directory.records.test_migration import ABORTS, get_roles_by_copy
 from tests.support.directory_harness import (
     CLIENT,
     N1,
