@@ -1,96 +1,63 @@
-"""Test `PutGroup`: concurrent writers, chunking, ending a write, and failure handling."""
-
-from typing import Any
+"""How a put creates its group, sends its blocks and ends its write."""
 
 import pytest
 
-from pinfold.core import answers as answers
-from pinfold.core import commands as commands
-from pinfold.core import requests as requests
-from pinfold.core.client.calls import (
-    BeginGroup,
-    Done,
-    Failed,
-    GetGroup,
-    LinkReport,
-    PutDone,
-    PutGroup,
-)
-from pinfold.core.client.pacing import BreakerLimits
+from pinfold.core import answers, commands, requests
+from pinfold.core.client import put
+from pinfold.core.client.calls import Done, GetGroup, PutDone, PutGroup
 from pinfold.core.client.put import find_write_request_end_index
+from pinfold.core.client.rpc import Completion, drop_pending_request
+from pinfold.core.client.state import CachedRoute, Timer
 from pinfold.core.errors import Refusal
-from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import COPIES_MAX, CopyId, NodeName, Reason, State, Tier
+from pinfold.core.ids import CopyId, Tier
 from tests.support.client_harness import (
+    CLIENT,
     COPY,
     NODE,
     ClientHarness,
     make_hold_id,
-    make_pinned_response,
     make_put_op,
     make_route,
-    manifest_of,
+)
+from tests.support.client_puts import (
+    BEGIN,
+    BEGUN,
+    CREATED,
+    ENDED,
+    JOINED,
+    LONG_GROUP,
+    LONG_PUT,
+    N1,
+    WRITE_BLOCKS,
+    accept_create,
+    acknowledge_write,
+    complete,
+    notify_write_outcome,
+    start_put,
+    start_write,
+)
+from tests.support.client_step import (
+    GROUP,
+    HOLD,
+    NOW,
+    OTHER_GROUP,
+    PUT,
+    ROUTE,
+    UNPIN,
+    add_call,
+    failed,
+    list_queued_commands,
+    list_replies,
+    list_sends,
+    make_await,
+    make_awaited,
+    make_context,
+    open_breaker,
 )
 
-PUT = make_put_op("p", blocks=3)
-OTHER_BYTES = PutGroup(PUT.spec, (7, 8, 9))
-GROUP = PUT.spec.group
-N1 = NodeName("n1")
-
-
-def start_put(op: PutGroup = PUT, **changes: Any) -> tuple[ClientHarness, commands.Command]:
-    """Start a put, and return the harness and the `Create` command."""
-    harness = ClientHarness(**changes)
-    harness.call("x", op)
-    harness.open_session()
-    return harness, harness.take_command(commands.Create)
-
-
-def accept_create(harness: ClientHarness, create: commands.Command) -> None:
-    harness.answer_command(
-        create,
-        answers.Created(
-            GROUP, COPY, N1, NODE, make_hold_id(create) if create.body.pin else None, 5, 5
-        ),
-    )
-
-
-def acknowledge_write(harness: ClientHarness) -> requests.Write:
-    """Acknowledge the next `Write` and return it. The last chunk also ends the write."""
-    write: requests.Write = harness.take_message(requests.Write)
-    if write.manifest:
-        assert write.manifest == manifest_of(PUT)
-        harness.step(requests.WriteEnded(N1, write.token, write.copy, write.manifest))
-    else:
-        harness.step(requests.Written(N1, write.token, write.copy, write.blocks))
-    return write
-
-
-def notify_write_outcome(
-    harness: ClientHarness, create: commands.Command, outcome: str = "readable", revision: int = 9
-) -> None:
-    """Send the directory's notification that the copy reserved by `create` is readable or gone."""
-    harness.answer_query(
-        create.body.promise, answers.Awaited(GROUP, outcome, 1, 5, Reason.NONE), revision=revision
-    )
-
-
-def expect_write_aborted(harness: ClientHarness, pins: int = 0) -> None:
-    """Assert that the client aborted the write and sent `pins` unpins, and acknowledge them."""
-    aborts = [message for _, message in harness.sent if isinstance(message, requests.AbortWrite)]
-    unpins = [
-        message
-        for _, message in harness.sent
-        if isinstance(message, commands.Command) and isinstance(message.body, commands.Unpin)
-    ]
-    assert (len(aborts), len(unpins)) == (1, pins)
-    harness.step(requests.WriteAborted(N1, aborts[0].token, COPY))
-    for unpin in unpins:
-        harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 8))
-    assert not harness.client.state.holds
-    assert not harness.client.state.exchanges
-    harness.sent.clear()
+WRITTEN = requests.Written("n1", "t", COPY, (0,))
+LONG = make_put_op("a", 5)
 
 
 def test_put_creates_writes_and_completes() -> None:
@@ -107,14 +74,14 @@ def test_put_creates_writes_and_completes() -> None:
     assert (write.copy, write.blocks, write.checksums, write.data) == (
         COPY,
         (0, 1, 2),
-        PUT.checksums,
-        PUT.data,
+        LONG_PUT.checksums,
+        LONG_PUT.data,
     )
     notify_write_outcome(harness, create)
-    assert harness.replies["x"] == Done(PutDone(GROUP, COPY, None, True), 1, 9)
+    assert harness.replies["x"] == Done(PutDone(LONG_GROUP, COPY, None, True), 1, 9)
     assert not harness.client.state.exchanges
     assert not harness.client.state.numbers
-    harness.call("y", GetGroup(GROUP))  # the route is cached
+    harness.call("y", GetGroup(LONG_GROUP))  # the route is cached
     assert harness.take_message(requests.Read).copy == COPY
 
 
@@ -205,385 +172,177 @@ def test_write_requests_respect_byte_and_block_limits() -> None:
 
 
 def test_put_may_omit_payload() -> None:
-    harness, create = start_put(PutGroup(PUT.spec, PUT.checksums))
+    harness, create = start_put(PutGroup(LONG_PUT.spec, LONG_PUT.checksums))
     accept_create(harness, create)
     assert acknowledge_write(harness).data == ()
 
 
 def test_put_with_wrong_checksum_count_is_refused_locally() -> None:
     harness = ClientHarness()
-    harness.call("x", PutGroup(PUT.spec, (1, 2)))
+    harness.call("x", PutGroup(LONG_PUT.spec, (1, 2)))
     assert harness.failure_reason("x") == "BadRequest"
     assert not harness.sent
 
 
-def test_put_skips_write_if_group_exists() -> None:
-    harness, create = start_put()
-    harness.answer_command(create, answers.Exists(GROUP, make_route(PUT), make_hold_id(create), 6))
-    assert harness.replies["x"].value == PutDone(GROUP, COPY, None, False)
-    assert harness.take_command(commands.Unpin).body.hold == make_hold_id(create)
+def acknowledge(ctx, record, token) -> None:
+    drop_pending_request(ctx, ctx.state.exchanges[token])
+    complete(ctx, record, WRITTEN)
 
 
-def test_put_of_different_bytes_under_same_key_is_refused() -> None:
-    harness, create = start_put(make_put_op("p", blocks=3, keep_pin=True))
-    harness.answer_command(
-        create, answers.Exists(GROUP, make_route(OTHER_BYTES), make_hold_id(create), 6)
-    )
-    assert (harness.failure_reason("x"), harness.replies["x"].definite) == (
-        "ManifestMismatch",
-        True,
-    )
-    assert "evict the group first" in str(harness.replies["x"].refusal)
-    assert harness.take_command(commands.Unpin).body.hold == make_hold_id(create)
-
-
-def test_put_is_refused_if_concurrent_writer_stores_different_bytes() -> None:
-    harness, create = start_put()
-    harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_write_outcome(harness, create)
-    harness.answer_locate(OTHER_BYTES, revision=9)
-    assert harness.failure_reason("x") == "ManifestMismatch"
-
-
-def test_put_waits_for_concurrent_writer_and_compares_manifests() -> None:
-    harness, create = start_put()
-    harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_write_outcome(harness, create)
-    harness.answer_locate(PUT, revision=9)
-    assert harness.replies["x"].value == PutDone(GROUP, COPY, None, False)
-
-
-def test_put_with_keep_pin_pins_group_written_by_concurrent_writer() -> None:
-    harness, create = start_put(make_put_op("p", blocks=3, keep_pin=True))
-    harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_write_outcome(harness, create)
-    pin = harness.take_command(commands.Pin)
-    harness.answer_command(pin, make_pinned_response(pin, PUT))
-    assert harness.replies["x"].value == PutDone(GROUP, COPY, make_hold_id(pin), False)
-
-
-def test_waiting_put_writes_group_itself_when_other_writer_aborts() -> None:
-    harness, create = start_put()
-    harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    notify_write_outcome(harness, create, "gone")
-    harness.advance(50)
-    again = harness.take_command(commands.Create)
-    assert again.sequence == 2
-    accept_create(harness, again)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, again, revision=10)
-    assert harness.replies["x"].value.created
-
-
-def test_put_that_may_not_wait_fails_while_another_writer_is_active() -> None:
-    harness, create = start_put(wait_joined=False)
-    harness.answer_command(create, answers.Joined(GROUP, COPY, 6))
-    assert (harness.failure_reason("x"), harness.replies["x"].refusal.holder) == (
-        "NotSealed",
-        str(COPY),
+@pytest.mark.parametrize(
+    ("changes", "is_valid"),
+    [({"data": ()}, True), ({"data": (b"a",)}, False), ({"checksums": (1,)}, False)],
+)
+def test_put_needs_one_checksum_and_buffer_per_block(changes, is_valid) -> None:
+    ctx = make_context()
+    put.start_put(ctx, add_call(ctx, evolve(PUT, **changes)))
+    assert (list_replies(ctx), len(ctx.state.queue)) == (
+        [failed("BadRequest")] * (not is_valid),
+        is_valid,
     )
 
 
-def test_no_space_is_retried_with_new_sequence_number() -> None:
-    harness, create = start_put()
-    harness.refuse_command(create, "NoSpace", retry_after_ms=500)
-    harness.advance(450)
-    assert harness.has_no_sent_message(commands.Create)
-    harness.advance(100)
-    again = harness.take_command(commands.Create)
-    assert (create.sequence, again.sequence) == (1, 2)
-
-
-def test_put_without_space_until_deadline_fails_with_no_space() -> None:
-    harness = ClientHarness()
-    harness.call("x", PUT, timeout_ms=1_000)
-    harness.open_session()
-    harness.refuse_command(harness.take_command(commands.Create), "NoSpace", retry_after_ms=5_000)
-    harness.advance(1_000)
-    assert harness.failure_reason("x") == "NoSpace", (
-        "the last refusal must be reported, not a timeout"
-    )
-    assert harness.replies["x"].definite is True
-
-
-def test_write_is_retried_until_node_knows_copy() -> None:
-    harness, create = start_put()
-    accept_create(harness, create)
-    for _ in range(3):
-        harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
-        harness.advance(200)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, create)
-    assert harness.replies["x"].value.created
-
-
-def test_write_is_not_retried_if_reservation_failed() -> None:
-    harness, create = start_put(put_attempts=1)
-    accept_create(harness, create)
-    harness.refuse_node_request(
-        harness.take_message(requests.Write), "StaleCopy", check="not_failed"
-    )
-    assert harness.failure_reason("x") == "AttemptsUsed"
-    expect_write_aborted(harness)
-
-
-def test_reservation_that_never_reaches_node_counts_as_failed_attempt() -> None:
-    harness, create = start_put(reserve_wait_ms=100, put_attempts=1)
-    accept_create(harness, create)
-    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
-    harness.advance(200)
-    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
-    assert harness.failure_reason("x") == "AttemptsUsed"
-    expect_write_aborted(harness)
-
-
-def test_put_restarts_if_copy_is_lost_during_write() -> None:
-    harness, create = start_put(write_chunk_bytes=4, write_window=1)
-    accept_create(harness, create)
-    acknowledge_write(harness)
-    harness.refuse_node_request(harness.take_message(requests.Write), "StaleCopy")
-    expect_write_aborted(harness)
-    harness.advance(50)
-    again = harness.take_command(commands.Create)
-    harness.answer_command(again, answers.Joined(GROUP, COPY, 6))  # the old write is still open
-    notify_write_outcome(harness, again, "gone")
-    harness.advance(50)
-    assert harness.take_command(commands.Create).sequence == 3
-
-
-def test_put_attempts_on_unresponsive_node_are_bounded() -> None:
-    harness = ClientHarness(put_attempts=2, node_attempts=1)
-    harness.call("x", PUT, timeout_ms=30_000)
-    harness.open_session()
-    for attempt in range(2):
-        accept_create(harness, harness.take_command(commands.Create))
-        harness.take_message(requests.Write)
-        harness.advance(1_050)
-        assert ("x" in harness.replies) == (attempt == 1)
-    assert harness.failure_reason("x") == "AttemptsUsed"
-
-
-def test_retried_put_asks_directory_to_avoid_unreachable_node() -> None:
-    """A node that the client cannot reach cannot receive an `AbortWrite` either.
-
-    Without the `avoid` field, the retry would wait for the abandoned write until the deadline.
-    """
-    harness = ClientHarness(put_attempts=2, node_attempts=1)
-    harness.call("x", PUT, timeout_ms=30_000)
-    harness.open_session()
-    first = harness.take_command(commands.Create)
-    assert not first.body.avoid
-    accept_create(harness, first)
-    harness.take_message(requests.Write)
-    harness.advance(1_050)
-    second = harness.take_command(commands.Create)
-    assert second.body.avoid == N1
-    harness.answer_command(second, answers.Joined(GROUP, COPY, 6))
-    harness.answer_query(
-        second.body.promise,
-        answers.Awaited(GROUP, "gone", State.EVICTED, 0, Reason.CANCELLED),
-        revision=7,
-    )
-    harness.advance(100)
-    # Waiting for the abandoned write did not count as an attempt.
-    third = harness.take_command(commands.Create)
-    assert third.body.avoid == N1
-    accept_create(harness, third)
-    harness.take_message(requests.Write)
-
-
-@pytest.mark.parametrize("reason", ["ManifestMismatch", "BadRequest", "NoSpace"])
-def test_permanently_refused_write_is_aborted(reason: str) -> None:
-    harness, create = start_put()
-    accept_create(harness, create)
-    harness.refuse_node_request(harness.take_message(requests.Write), reason)
-    assert harness.replies["x"] == Failed(Refusal(reason), definite=True)
-    expect_write_aborted(harness)
-
-
-def test_write_timeout_leaves_outcome_unknown() -> None:
-    harness = ClientHarness()
-    harness.call("x", PUT, timeout_ms=500)
-    harness.open_session()
-    accept_create(harness, harness.take_command(commands.Create))
-    harness.take_message(requests.Write)
-    harness.advance(500)
-    assert (harness.failure_reason("x"), harness.replies["x"].definite) == (
-        "DeadlineReached",
-        False,
-    )
-    expect_write_aborted(harness)
-
-
-def test_node_loss_during_seal_leaves_outcome_unknown() -> None:
-    harness, create = start_put(put_attempts=1, node_attempts=1)
-    accept_create(harness, create)
-    harness.take_message(requests.Write)
-    harness.advance(1_050)
-    assert (harness.failure_reason("x"), harness.replies["x"].definite) == ("AttemptsUsed", False)
-
-
-def test_refusal_of_resent_write_leaves_outcome_unknown() -> None:
-    harness, create = start_put(put_attempts=1)
-    accept_create(harness, create)
-    harness.take_message(requests.Write)
-    harness.advance(1_050)
-    # The first request may have sealed the copy, which was then read and evicted.
-    harness.refuse_node_request(
-        harness.take_message(requests.Write), "StaleCopy", check="not_failed"
-    )
-    assert (harness.failure_reason("x"), harness.replies["x"].definite) == ("AttemptsUsed", False)
-
-
-def test_put_restarts_if_group_is_gone_after_write() -> None:
-    harness, create = start_put()
-    accept_create(harness, create)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, create, "gone")
-    harness.advance(50)
-    assert harness.take_command(commands.Create).sequence > 1
-
-
-def test_put_polls_directory_if_notification_is_lost() -> None:
-    harness, create = start_put()
-    accept_create(harness, create)
-    acknowledge_write(harness)
-    harness.advance(300)
-    query = harness.take_message(commands.Await)
-    assert (query.want, query.group, query.copy, query.token) == (
-        "readable",
-        GROUP,
-        COPY,
-        create.body.promise,
-    )
-    harness.answer_query(
-        query.token, answers.Awaited(GROUP, "timeout", 1, 5, Reason.NONE), revision=9
-    )
-    query = harness.take_message(commands.Await)
-    harness.answer_query(
-        query.token, answers.Awaited(GROUP, "readable", 1, 5, Reason.NONE), revision=10
-    )
-    assert harness.replies["x"].value.created
-
-
-def test_create_granted_after_cancel_is_aborted() -> None:
-    harness, create = start_put()
-    harness.cancel("x")
-    harness.sent.clear()
-    accept_create(harness, create)
-    expect_write_aborted(harness)
-
-
-def test_write_abort_is_sent_once_circuit_breaker_allows_it() -> None:
-    """Otherwise the put's next attempt would wait for the abandoned write until its deadline."""
-    harness, create = start_put(breaker=BreakerLimits(failures=1, pause_ms=1_000))
-    harness.step(PeerUnreachable(NODE))
-    accept_create(harness, create)
-    harness.advance(900)
-    joining = harness.take_command(commands.Create)
-    harness.answer_command(joining, answers.Joined(GROUP, COPY, 6))
-    assert harness.has_no_sent_message(requests.AbortWrite)
-    harness.advance(200)
-    harness.step(requests.WriteAborted(N1, harness.take_message(requests.AbortWrite).token, COPY))
-    harness.answer_query(
-        joining.body.promise, answers.Awaited(GROUP, "gone", -1, 0, Reason.NONE), revision=9
-    )
-    harness.advance(100)
-    accept_create(harness, harness.take_command(commands.Create))
-    assert harness.take_message(requests.Write).copy == COPY
-
-
-def test_abort_is_retried_while_node_is_unreachable() -> None:
-    """The transport rejects sends to an unreachable node at once, which uses up attempts fast."""
-    harness, create = start_put()
-    accept_create(harness, create)
-    harness.cancel("x")
-    for _ in range(8):
-        harness.take_message(requests.AbortWrite)
-        harness.step(PeerUnreachable(NODE))
-        harness.advance(2_500)
-    harness.take_message(requests.AbortWrite)
-
-
-def test_cancel_during_write_aborts_it() -> None:
-    harness, create = start_put()
-    accept_create(harness, create)
-    harness.cancel("x")
-    assert (harness.failure_reason("x"), harness.replies["x"].definite) == (
-        "DeadlineReached",
-        False,
-    )
-    expect_write_aborted(harness)
-
-
-@pytest.mark.parametrize("writes", [True, False])
-def test_put_restarts_in_new_session_after_expiry(writes: bool) -> None:
-    """A directory with in-memory metadata ends all sessions on restart. Puts must survive that."""
-    harness, create = start_put()
-    if writes:
-        accept_create(harness, create)
-        harness.advance(3_000)
-        harness.sent = [item for item in harness.sent if not isinstance(item[1], requests.Write)]
-        harness.answer_query(
-            harness.take_message(commands.KeepAlive).token,
-            answers.Refused(Refusal("SessionEnded"), 9),
-            revision=9,
+@pytest.mark.parametrize(("left_ms", "write_ms"), [(700, 700), (0, 1)])
+@pytest.mark.parametrize(
+    ("op", "promise", "beside"),
+    [(evolve(PUT, beside=OTHER_GROUP), "boot.1", OTHER_GROUP), (BEGIN, "", None)],
+)
+def test_create_carries_caller_preferences(op, promise, beside, left_ms, write_ms) -> None:
+    ctx = make_context(host="h")
+    op = evolve(op, node="n1", tier=Tier.SSD, request="r", keep_pin=True)
+    record = add_call(ctx, op, deadline=NOW + left_ms, avoid="n2", sleep_until=9)
+    put.resume_put(ctx, record)
+    assert list_queued_commands(ctx) == [
+        commands.Create(
+            PUT.spec, "n1", Tier.SSD, "r", write_ms, True, promise, "n2", True, "h", beside
         )
-        harness.take_message(requests.AbortWrite)
-    else:
-        harness.refuse_command(create, "SessionEnded")
-    assert not harness.client.state.holds
-    harness.advance(100)
-    harness.open_session(session=8)
-    again = harness.take_command(commands.Create)
-    assert again.session == 8
-    accept_create(harness, again)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, again)
-    assert harness.replies["x"].value.created
+    ]
+    assert (record.step, record.sleep_until, record.promise) == ("create", 0, promise)
 
 
-def test_begun_write_is_aborted_if_put_has_invalid_arguments() -> None:
-    harness = ClientHarness()
-    harness.call("begin", BeginGroup(PUT.spec, keep_pin=True))
-    harness.open_session()
-    accept_create(harness, harness.take_command(commands.Create))
-    harness.call("x", evolve(PUT, begun=harness.replies["begin"].value), timeout_ms=-1)
-    assert harness.failure_reason("x") == "BadRequest"
-    expect_write_aborted(harness, pins=1)
+@pytest.mark.parametrize("answer", [CREATED, JOINED, answers.Exists(GROUP, ROUTE, None, 6)])
+def test_begin_group_returns_response_to_create(answer) -> None:
+    ctx = make_context()
+    complete(ctx, add_call(ctx, BEGIN), answer)
+    assert (list_replies(ctx), ctx.sends) == ([Done(answer, 3, 8)], [])
 
 
-def test_put_with_copies_fails_if_its_pin_ends_with_the_session() -> None:
-    """The put used to pause and send a second `Replicate` while its first was still pending."""
-    harness, create = start_put(evolve(PUT, keep_pin=True, copies=2))
-    accept_create(harness, create)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, create)
-    harness.refuse_command(harness.take_command(commands.Replicate), "SessionEnded")
-    assert harness.failure_reason("x") == "SessionEnded"
-    assert not harness.client.state.calls
+@pytest.mark.parametrize(
+    ("start", "bytes_max", "blocks_max", "end"),
+    [(0, 6, 9, 3), (0, 5, 9, 2), (1, 99, 2, 3), (1, 99, 9, 4), (2, 1, 9, 3), (1, 5, 9, 3)],
+)
+def test_write_request_stays_within_both_limits(start, bytes_max, blocks_max, end) -> None:
+    assert put.find_write_request_end_index((1, 2, 3, 4), start, bytes_max, blocks_max) == end
 
 
-def test_put_backs_off_if_its_replicas_keep_being_evicted() -> None:
-    harness, create = start_put(evolve(PUT, copies=2))
-    accept_create(harness, create)
-    acknowledge_write(harness)
-    notify_write_outcome(harness, create)
-    for number in range(COPIES_MAX + 1):
-        replicate = harness.take_command(commands.Replicate)
-        harness.answer_command(replicate, answers.ReplicaAccepted(GROUP, CopyId(0, number, 2), 9))
-        wait = harness.take_message(commands.Await)
-        harness.answer_query(
-            wait.token, answers.Awaited(GROUP, "readable", 1, 5, Reason.NONE), revision=9
+def test_created_copy_is_written_and_notification_awaited() -> None:
+    ctx = make_context(peers_max=2)
+    ctx.state.node_names = {"a": "A", "b": "B"}
+    record = start_write(ctx, evolve(PUT, tier=Tier.SSD), cursor=2, waits=2)
+    write = requests.Write(CLIENT, "boot.1", COPY, (0, 1), PUT.checksums, PUT.data, ROUTE.manifest)
+    assert (list_sends(ctx), record.route) == ([(NODE, write)], evolve(ROUTE, tier=Tier.SSD))
+    poll = ctx.state.exchanges["p"]
+    assert (poll.message, poll.timer) == (make_await("readable", COPY, "p"), Timer(2_000))
+    assert (record.step, record.hold, record.waits, record.unknown_until) == (
+        "write",
+        HOLD,
+        0,
+        3_000,
+    )
+    assert ctx.state.node_names == {"b": "B", NODE: "n1"}
+    start_write(ctx)
+    assert ctx.state.node_names == {"b": "B", NODE: "n1"}
+
+
+@pytest.mark.parametrize("limit", [{"chunk_blocks_max": 2}, {"write_chunk_bytes": 8}])
+def test_writes_fill_window_and_last_one_ends_the_write(limit) -> None:
+    ctx = make_context(write_window=2, flight_bytes_max=500, **limit)
+    manifest = make_route(LONG).manifest
+    record = start_write(ctx, LONG)
+    assert (len(ctx.sends), ctx.state.flights, record.unsure) == (2, {NODE: 16}, False)
+    acknowledge(ctx, record, "boot.1")
+    assert (ctx.state.flights, record.unsure, record.unknown_until) == ({NODE: 12}, True, 0)
+    acknowledge(ctx, record, "boot.2")
+    assert (len(ctx.sends), record.step) == (3, "write")
+    acknowledge(ctx, record, "boot.3")
+    writes = [
+        requests.Write(CLIENT, token, COPY, blocks, LONG.checksums[part], LONG.data[part], seal)
+        for token, blocks, part, seal in (
+            ("boot.1", (0, 1), slice(2), b""),
+            ("boot.2", (2, 3), slice(2, 4), b""),
+            ("boot.3", (4,), slice(4, 5), manifest),
         )
-    assert harness.has_no_sent_message(commands.Command)
-    harness.advance(100)
-    harness.take_command(commands.Replicate)
+    ]
+    end = requests.EndWrite(CLIENT, "boot.4", COPY, manifest)
+    assert (list_sends(ctx), record.step) == ([(NODE, each) for each in (*writes, end)], "end")
 
 
-def test_put_names_the_nodes_that_the_client_cannot_reach() -> None:
-    harness = ClientHarness()
-    harness.step(LinkReport((NODE,)))
-    harness.call("x", PUT)
-    harness.open_session()
-    assert harness.take_command(commands.Create).cut_off == (NODE,)
+def test_write_stops_at_full_window_or_open_breaker() -> None:
+    ctx = make_context(chunk_blocks_max=1, flight_bytes_max=4)
+    record = start_write(ctx, unsure=True)
+    assert (len(ctx.sends), record.cursor, record.stalled, record.unsure) == (1, 1, NODE, True)
+    ctx = make_context(chunk_blocks_max=1)
+    open_breaker(ctx, NODE)
+    start_write(ctx)
+    assert [each.answer.reason for each in ctx.completions] == ["BreakerOpen"]
+
+
+def test_streamed_put_only_ends_the_write() -> None:
+    ctx = make_context()
+    record = add_call(ctx, BEGUN)
+    put.start_put(ctx, record)
+    (_, poll), end = list_sends(ctx)
+    assert (poll.want, poll.copy) == ("readable", COPY)  # no notification was promised
+    assert end == (NODE, requests.EndWrite(CLIENT, "boot.2", COPY, ROUTE.manifest))
+    assert (record.unsure, record.promise, record.hold) == (True, "boot.1", None)
+
+
+@pytest.mark.parametrize("confirmations", [("node",), ("directory",), ("node", "directory")])
+@pytest.mark.parametrize(
+    ("size", "begun", "is_timed"),
+    [(32_768, None, True), (32_767, None, False), (32_768, CREATED, False)],
+)
+def test_large_write_is_timed_until_first_confirmation(
+    size, begun, is_timed, confirmations
+) -> None:
+    ctx = make_context()
+    op = PutGroup(evolve(PUT.spec, sizes=(size,)), (1,), begun=begun)
+    record = start_write(ctx, op)
+    for source in confirmations:
+        ctx.now += 100
+        ended = evolve(ENDED, manifest=make_route(op).manifest)
+        complete(ctx, record, ended if source == "node" else make_awaited("readable"))
+    assert ctx.state.slow_writes == ({"n1": (1, 1_100)} if is_timed else {})
+
+
+def test_ended_write_stops_resends_and_polls_sooner() -> None:
+    ctx = make_context(chunk_blocks_max=1)
+    record = start_write(ctx)
+    complete(ctx, record, ENDED)
+    assert (record.step, record.tokens, ctx.state.exchanges["p"].timer) == (
+        "await",
+        ("p",),
+        Timer(1_250),
+    )
+
+
+@pytest.mark.parametrize("keep_pin", [False, True])
+def test_readable_copy_completes_put_and_is_cached(keep_pin) -> None:
+    ctx = make_context(near="n3")
+    complete(ctx, start_write(ctx, evolve(PUT, keep_pin=keep_pin)), make_awaited("readable"))
+    assert list_replies(ctx) == [Done(PutDone(GROUP, COPY, HOLD if keep_pin else None, True), 3, 8)]
+    assert ctx.state.routes == {GROUP: CachedRoute(evolve(ROUTE, epoch=9), "n3", 3, 8)}
+    assert (list(ctx.state.releases), ctx.state.exchanges) == ([UNPIN] * (not keep_pin), {})
+
+
+def test_write_blocks_is_one_request() -> None:
+    ctx = make_context(flight_bytes_max=8)
+    record = add_call(ctx, WRITE_BLOCKS)
+    second = add_call(ctx, WRITE_BLOCKS, "d")
+    put.write_blocks(ctx, record)
+    put.write_blocks(ctx, second)
+    write = requests.Write(CLIENT, "boot.1", COPY, (0, 1), PUT.checksums, WRITE_BLOCKS.data)
+    assert (list_sends(ctx), ctx.state.flights) == ([(NODE, write)], {NODE: 8})
+    assert (record.step, record.unknown_until, second.stalled) == ("write", 3_000, NODE)
+    put.on_write_blocks_completion(ctx, record, Completion("c", "write", WRITTEN))
+    assert list_replies(ctx) == [Done(WRITTEN)]

@@ -322,7 +322,7 @@ TESTED_ELSEWHERE = {
 }
 """Durations, watermarks and switches that other files test.
 
-See test_timers, test_registration, test_migration, test_purging, test_quotas and test_sessions.
+See test_timers, test_node_leases, test_migration, test_purging, test_quotas and test_sessions.
 """
 
 

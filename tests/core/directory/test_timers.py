@@ -5,23 +5,52 @@ See "Directory restart and restore", Capacity and "Bounded work" in protocol.md.
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from attrs import evolve
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.core import commands as commands
-from pinfold.core import orders
-from pinfold.core.directory import Directory
-from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
+from pinfold.core import commands, orders
+from pinfold.core.commands import Evict
+from pinfold.core.directory import Directory, timers
+from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.policy.ranking import EXPIRY
+from pinfold.core.directory.state import (
+    RECORD_TYPES,
+    SELF_KEY,
+    DeferredCommands,
+    DirectoryConfig,
+    HotGroup,
+    Mark,
+    OrderedScan,
+    StoreSpec,
+    Waiter,
+)
 from pinfold.core.events import Tick
-from pinfold.core.ids import Role, State
+from pinfold.core.ids import FREEING, NO_COPY, RETIRING, GroupId, NodeName, Reason, Role, State
+from pinfold.core.reports import Part
+from tests.support.bare_directory import NOW, add_node, make_context
 from tests.support.directory_harness import (
     CLIENT,
     N1,
     N2,
     N3,
+    STORE,
     DirectoryHarness,
     group_id_of,
     make_spec,
+)
+from tests.support.staged_directory import StagedDirectory
+
+G = GroupId(b"g")
+
+
+WAITER = Waiter(CLIENT, "q", "gone", G, NO_COPY, N1, NOW + 7)
+HOT = {G: HotGroup(0, 0, 0)}
+AT_ONCE = (
+    "ending quota_pressure pressure chain_checks evicting_to_low orphaned_owners expiring_nodes "
+    "comparing"
 )
 
 
@@ -215,3 +244,222 @@ def test_unreachable_node_without_copies_is_forgotten() -> None:
     assert world.register(N2, "b1") > incarnation
     world.advance(10_000)
     assert list(world.state.nodes) == [N1, N2]
+
+
+@pytest.mark.parametrize(
+    ("work", "delay_ms"),
+    [
+        ({}, 5_000),
+        ({"session_due": {}}, 1_000),
+        ({"node_due": {N1: NOW + 7}}, 7),
+        ({"timed": {NOW + 7: {}}}, 7),
+        ({"waiters": {1: WAITER}}, 7),
+        ({"deferred": {1: DeferredCommands((), (), "", NOW + 7, ())}}, 7),
+        ({"eviction_order": {EXPIRY: [[(NOW + 7, 1, G)]]}}, 7),
+        *[({name: {G: 1}}, 20) for name in ("shared_prefixes", "unsaved", "balancing")],
+        ({"repair_after": G}, 20),
+        ({"hot": HOT}, 9),
+        ({"hot": HOT, "balancing": {G: 1}}, 20),
+        ({"purge_passes": {"p": (b"", False)}}, 300),
+        ({"purge_passes": {"p": (b"", False), "q": (G, False)}}, 0),
+        *[({name: {G: True}}, 0) for name in AT_ONCE.split()],
+        ({"evicting_to_low": {N1: False}}, 5_000),
+        ({"recounting": b""}, 0),
+        ({"eviction_blocked": True}, 1_000),
+        ({"under_replicated": [[G]]}, 300),
+        ({"repairing": {G: NO_COPY}}, 300),
+        ({"copies_at": {N1: {NO_COPY: G}}}, 5_000),
+        ({"copies_at": {N2: {NO_COPY: G}}}, 0),
+        ({"copies_at": {N2: {NO_COPY: G}}, "futile_visits": {N2: 1}}, 300),
+    ],
+)
+def test_next_tick_is_at_the_earliest_work(work: dict[str, Any], delay_ms: int) -> None:
+    ctx = make_context()
+    add_node(ctx, N1)
+    add_node(ctx, N2, draining=True)
+    times = {"session_due": {1: NOW + 5_000}, "repair_at": NOW + 300, "balance_at": NOW + 9}
+    ctx.state = evolve(ctx.state, **times | work)
+    assert timers.next_tick_time(ctx) == NOW + delay_ms
+
+
+def test_stores_and_forgotten_nodes_need_ticks() -> None:
+    ctx = make_context(stores=(StoreSpec(STORE, 1),))
+    ctx.state.repair_at = NOW + 300
+    assert timers.next_tick_time(ctx) == NOW + 300
+    add_node(ctx, N1, draining=True, boot=membership.FORGOTTEN)
+    assert timers.next_tick_time(ctx) == NOW
+
+
+@pytest.mark.parametrize("is_due", [False, True])
+def test_repair_pass_resets_backoffs(is_due: bool) -> None:
+    ctx = make_context()
+    state = ctx.state
+    state.repair_at = NOW + (not is_due)
+    state.futile_visits = {N1: 1}
+    state.slow_to_free = {N1: None}
+    state.over_quota = {"t": 0}
+    state.tickets = {("t", G): 0}
+    state.sought = {G: None}
+    timers.on_tick(ctx)
+    tables = state.futile_visits, state.slow_to_free, state.over_quota, state.tickets, state.sought
+    assert list(map(len, tables)) == [int(not is_due)] * 5
+    assert state.repair_at == NOW + (1_000 if is_due else 1)
+
+
+def test_repair_pass_retries_tenants_above_their_quota() -> None:
+    d = StagedDirectory(high=1_000)
+    d.fill("ab")
+    ctx = d.context(quotas=(("t", 1),))
+    d.state.over_quota = {"t": 0}
+    timers.on_tick(ctx)
+    assert d.evicted() == "a"
+
+
+def test_leases_expire_at_their_deadline_and_holds_are_counted() -> None:
+    d = StagedDirectory(housekeeping_items=1)
+    d.add("a")
+    idle = d.open_session()
+    later = d.open_session()
+    for _ in range(3):
+        d.pin("a")
+    ctx = d.context()
+    state = d.state
+    state.session_due = {d.session: NOW, idle: NOW, later: NOW + 1}
+    state.node_due = {N1: NOW + 1, N2: NOW}
+    timers.on_tick(ctx)
+    assert (list(state.sessions), state.holding, d.get_counter("holds_expired")) == (
+        [later],
+        {d.session: 1},
+        3,
+    )
+    assert [node.alive for node in state.nodes.values()] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("batch", "late_ms", "aborted"), [(9, 0, "b"), (9, 2, "abc"), (2, 2, "bc")]
+)
+def test_earliest_deadlines_expire_first(batch: int, late_ms: int, aborted: str) -> None:
+    d = StagedDirectory(housekeeping_items=batch)
+    d.fill("abc")
+    for name, deadline_ms in zip("abc", (3, 1, 2), strict=True):
+        d.start_move(name, deadline_ms=deadline_ms)
+    ctx = d.context()
+    ctx.now += 1 + late_ms
+    timers._expire_due_copies(ctx)
+    assert "".join(name for name in "abc" if name not in d.incoming()) == aborted
+    assert d.get_counter("moves_aborted_deadline") == len(aborted)
+
+
+@pytest.mark.parametrize(
+    ("situation", "roles"),
+    [
+        ("", [FREEING]),
+        ("early", [RETIRING]),
+        ("expiring", [RETIRING]),
+        ("pinned", [RETIRING]),
+        ("absent", []),
+    ],
+)
+def test_old_copy_is_freed_when_nothing_needs_it(situation: str, roles: list[Any]) -> None:
+    d = StagedDirectory()
+    a = d.add("a")
+    if situation == "pinned":
+        d.pin("a")
+    d.move_and_commit("a", allow_pinned=True)
+    d.change_copy("a", 0, absent=situation == "absent")
+    ctx = d.context()
+    ctx.now += 499 if situation == "early" else 500
+    d.state.expiring_nodes = {N3: NO_COPY} if situation == "expiring" else {}
+    for copy in d.state.copies[a]:
+        timers._expire_copy(ctx, copy.id, a)
+    assert [copy.role for copy in d.state.copies[a] if copy.node == N1] == roles
+    assert d.evicted() == ""
+
+
+def test_old_copy_outlives_an_owner_that_expires_in_the_same_tick() -> None:
+    d = StagedDirectory()
+    a = d.add("a")
+    d.move_and_commit("a")
+    d.change_copy("a", 1, absent=True, due=NOW + 500)
+    d.change_copy("a", 0, due=NOW + 500)
+    ctx = d.context()
+    ctx.now += 500
+    timers._expire_due_copies(ctx)
+    assert ([copy.node for copy in d.state.copies[a]], d.evicted()) == ([N1], "")
+
+
+def test_deferred_evictions_run_in_batches() -> None:
+    d = StagedDirectory(housekeeping_items=2)
+    for name in "abc":
+        d.add(name)
+        d.change_group(name, leaving=True)
+    timers._finish_evictions(d.context())
+    assert (d.evicted(), d.state.counters) == ("ab", {"evictions_asked": 2})
+    assert d.get_group("a").reason is Reason.EVICTED
+
+
+def test_store_deletions_are_resent_in_rotation_and_scans_when_due() -> None:
+    d = StagedDirectory(stores=9, housekeeping_items=2)
+    copies = []
+    for name in "abc":
+        group = d.add(name)
+        copies.append(d.move_and_commit(name, STORE))
+        d.execute(Evict(group))
+    a, b, c = [orders.FreeObject(copy, STORE) for copy in copies]
+    stores = StoreSpec(NodeName("unreached"), 1), *d.config.stores
+    for due, sent in ((NOW + 1, [a, b]), (NOW, [c, a, orders.Scan(STORE, (), False, 1)])):
+        d.state.scans[STORE] = OrderedScan(N1, 1, 1, due)
+        ctx = d.context(stores=stores)
+        timers._send_due_store_deletions_and_scans(ctx)
+        assert [send.message.body for send in ctx.send] == sent
+    assert [(name, scan.due) for name, scan in d.state.scans.items()] == [(STORE, NOW + 10_000)]
+
+
+def test_sought_group_is_lost_once_its_store_is_unreachable_for_long() -> None:
+    d = StagedDirectory(N1, stores=9, unreadable_limit_ms=5)
+    for name in "ab":
+        d.add(name)
+        d.move_and_commit(name, STORE)
+        d.report_copy_lost(d.state.copies[d.ids[name]][0].id)
+    local = d.add("c")
+    ctx = d.context()
+    state = d.state
+    timers._track_unreachable_stores(ctx)
+    assert state.unreachable_stores == {}
+    d.fail(N1, Part.STORE, STORE, unreadable=True)
+    for elapsed, lost in ((0, ""), (4, ""), (5, "a")):
+        ctx.now = NOW + elapsed
+        state.sought = dict.fromkeys([G, local, d.ids["a"]])
+        timers._track_unreachable_stores(ctx)
+        assert (state.unreachable_stores, d.evicted(), state.sought) == ({STORE: NOW}, lost, {})
+    d.change_node(N1, alive=False)
+    timers._track_unreachable_stores(ctx)
+    assert state.unreachable_stores == {}
+
+
+def test_only_dead_nodes_without_copies_are_forgotten() -> None:
+    d = StagedDirectory(N1, N2, N3, stores=1, node_forget_ms=5)
+    d.add("a", N2)
+    for name in (N2, N3):
+        d.change_node(name, alive=False)
+    ctx = d.context()
+    state = d.state
+    state.marks = dict.fromkeys([SELF_KEY, STORE, "marked"], Mark("c"))
+    state.idle = {N1: 0, N2: 0, "marked": NOW - 1}
+    for elapsed, names in (
+        (0, [N1, N2, N3, "", STORE, "marked"]),
+        (4, [N1, N2, N3, "", STORE]),
+        (5, [N1, N2, "", STORE]),
+    ):
+        ctx.now = NOW + elapsed
+        timers._remove_idle_nodes(ctx)
+        assert [*state.nodes, *state.marks] == names
+    assert not {N1, N2} & set(state.idle)
+
+
+def test_group_is_lost_when_its_absent_owner_expires() -> None:
+    d = StagedDirectory()
+    d.add("a")
+    d.change_copy("a", 0, absent=True, due=NOW)
+    timers._expire_due_copies(d.context())
+    assert (d.evicted(), d.get_group("a").reason) == ("a", Reason.LOST)

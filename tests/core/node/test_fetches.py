@@ -1,40 +1,61 @@
-"""Copy jobs: fetches from nodes and shared stores, and spills to shared stores.
+"""Fetches from nodes and shared stores. Each ends once, and late I/O is cleaned up."""
 
-Each job ends exactly once, and the results of late I/O are cleaned up.
-"""
-
-from typing import Any
 from unittest.mock import patch
 
 import pytest
 from attrs import evolve
 
 from pinfold.core import events, orders, requests
-from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance, StoreBlocks
+from pinfold.core.effects import (
+    CloneInstance,
+    Instance,
+    LoadBlocks,
+    ReleaseInstance,
+    StoreBlocks,
+    VerifyInstance,
+)
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName, Peer, Reason, Tier
-from pinfold.core.reports import CopyDone, CopyFailed, CopyLost, Freed
+from pinfold.core.node import copy_jobs
+from pinfold.core.node.state import CopyJob, OpKind, StorageOp
+from pinfold.core.reports import CopyDone, CopyFailed, Freed
+from pinfold.core.requests import Blocks, NodeRefused
+from tests.support.bare_node import (
+    C1,
+    C2,
+    C3,
+    C4,
+    C5,
+    DRAM,
+    MANIFEST,
+    NOW,
+    SPEC,
+    SUMS,
+    assert_ignored,
+    handle,
+    make_context,
+    make_instance,
+    take_outputs,
+)
 from tests.support.node_harness import (
+    C9,
     N2,
     NODE2,
     STORE,
-    WRITER,
     NodeHarness,
     block_content,
     checksums_of,
-    iter_tier_instances_of_copy,
     make_config,
-    make_copy_id,
     make_fetch,
     make_read,
     make_spec,
     manifest_of,
 )
+from tests.support.node_jobs import FETCH, MEMORY, add_job, make_request
 
-C1 = make_copy_id(1)
-C2 = make_copy_id(2)
-C3 = make_copy_id(3)
-C9 = make_copy_id(9)
+RESTORE = evolve(FETCH, source=STORE, source_address=Peer(""))
+TOKEN = "b1/fetch/1"
+NODE3 = Peer("node/n3")
 
 
 @pytest.fixture(name="world")
@@ -95,17 +116,6 @@ def test_fetch_requests_are_pipelined_within_byte_limit() -> None:
     assert (reads[3].blocks, reads[3].token) == ((0,), world.node.state.jobs[C2].token)
     world.complete_all_io()
     assert world.items_reported_to_directory() == [CopyDone(C1, manifest_of("a", 3))]
-
-
-def test_queued_fetch_starts_when_running_fetch_fails() -> None:
-    world = NodeHarness(make_config(fetches_bytes_max=1))
-    world.register()
-    world.send_order(make_fetch("a", C1, 2))
-    world.send_order(make_fetch("b", C2, 2))
-    [request] = world.sent_messages(requests.Read)
-    world.step(requests.NodeRefused(N2, request.token, C9, Refusal("StaleCopy")))
-    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.FAILED)]
-    assert len(world.sent_messages(requests.Read)) == 2
 
 
 def test_fetch_drops_late_duplicate_and_foreign_blocks(world: NodeHarness) -> None:
@@ -231,110 +241,186 @@ def test_fetched_copy_with_known_checksums_loads_only_requested_blocks(world: No
     assert world.oldest_operation(LoadBlocks).blocks == (1,)
 
 
-def make_spill_to_shared_store_order(name: str = "a", source: Any = C1) -> orders.Spill:
-    return orders.Spill(C2, make_spec(name), manifest_of(name), source, STORE, 5_000)
+def make_blocks(*blocks):
+    sums = tuple(100 + i for i in blocks)
+    data = tuple(b"%d" % i for i in blocks)
+    return Blocks(N2, TOKEN, C9, blocks, (16,) * len(blocks), "crc32", sums, DRAM, data)
 
 
-def test_spill_keeps_source_until_done_and_leaves_no_state_on_node(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(make_spill_to_shared_store_order())
-    world.send_order(orders.Free(C1))
-    assert not world.pending_operations(ReleaseInstance)
-    world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.items_reported_to_directory()[-1] == CopyDone(C2, manifest_of("a"))
-    assert C2 not in world.node.state.copies
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == Freed(C1)
+def start_fetch(**config):
+    ctx = make_context(**config)
+    handle(ctx, FETCH)
+    return ctx
+
+
+@pytest.mark.parametrize(("ordered_ms", "allowed_ms"), [(5, 5), (0, 70)])
+def test_fetch_starts_with_its_deadline_and_request_timeout(ordered_ms, allowed_ms):
+    ctx = make_context(job_ms=70, fetch_timeout_ms=30)
+    assert handle(ctx, evolve(FETCH, deadline_ms=ordered_ms)) == [make_request(0, 1)]
+    job = CopyJob(C1, MANIFEST, NOW + allowed_ms, C9, NODE2, TOKEN, 0, 3, 32, NOW + 30, 1)
+    assert (ctx.state.jobs, ctx.state.fetch_tokens) == ({C1: job}, {TOKEN: C1})
 
 
 @pytest.mark.parametrize(
-    ("source", "name", "reason"), [(C9, "a", Reason.LOST), (C1, "b", Reason.CORRUPT)]
+    ("event", "fact"),
+    [
+        (events.InstanceCloned(1, C1, MANIFEST, SUMS), CopyDone(C1, MANIFEST)),
+        (events.InstanceCloned(1, C1, b"x", SUMS), CopyFailed(C1, Reason.CORRUPT)),
+        (events.WorkFailed(1, C1, Reason.LOST), CopyFailed(C1, Reason.LOST)),
+    ],
 )
-def test_spill_without_valid_source_fails(
-    world: NodeHarness, source: Any, name: str, reason: Reason
-) -> None:
-    world.put(C1, "a")
-    world.send_order(make_spill_to_shared_store_order(name, source))
-    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, reason)
-    world.send_order(orders.Free(C2))
-    assert world.items_reported_to_directory()[-1] == Freed(C2)
+def test_fetch_from_a_store_ends_with_its_clone(event, fact):
+    ctx = make_context()
+    source = Instance(C9, Tier.REMOTE_SSD, (), STORE)
+    assert handle(ctx, RESTORE) == [CloneInstance(1, source, MEMORY, SPEC, MANIFEST)]
+    assert ctx.state.ops == {1: StorageOp(1, OpKind.CLONE, C1, DRAM, NOW, ((C1, DRAM),))}
+    assert ctx.state.jobs == {C1: CopyJob(C1, MANIFEST, NOW + 5_000, C9, "", "", 0, 0, 0, 0, 0)}
+    assert (handle(ctx, event), ctx.state.jobs) == ([fact], {})
+    assert ctx.state.copies[C1].checksums == (SUMS if isinstance(fact, CopyDone) else ())
 
 
-def test_timed_out_spill_deletes_object_that_is_written_late(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(make_spill_to_shared_store_order())
-    clone = world.oldest_operation(CloneInstance)
-    world.tick(5_000)
-    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, Reason.DEADLINE)
-    world.send_order(make_spill_to_shared_store_order())
-    assert world.items_reported_to_directory()[-1] == CopyFailed(C2, Reason.DEADLINE)
-    world.complete_io(clone)
-    assert world.oldest_operation(ReleaseInstance).instance == clone.target
-    world.complete_all_io()
-    assert C2 not in world.node.state.copies
-    assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
-    world.send_order(make_spill_to_shared_store_order())
-    # Each repeated order reports the failure again, without retrying the spill.
-    assert world.items_reported_to_directory().count(CopyFailed(C2, Reason.DEADLINE)) == 3
-    assert not world.operations
+@pytest.mark.parametrize(
+    ("config", "other_bytes", "requests"),
+    [
+        ({"fetch_chunk": 3}, 0, [(0, 1, 2), (3,)]),
+        ({"fetch_bytes": 50}, 0, [(0, 1), (2,), (3,)]),
+        ({"fetch_bytes": 60}, 0, [(0, 1, 2), (3,)]),
+        ({"fetch_bytes": 59}, 0, [(0, 1), (2,), (3,)]),
+        ({"fetch_chunk": 1, "fetches_bytes_max": 5}, 0, [(0,)]),
+        ({"fetch_chunk": 1, "fetches_bytes_max": 70}, 10, [(0,), (1,), (2,)]),
+        ({"fetch_chunk": 1, "fetches_bytes_max": 69}, 10, [(0,), (1,)]),
+        ({"fetch_chunk": 1, "fetches_bytes_max": 19}, 10, []),
+    ],
+)
+def test_requests_are_cut_at_the_block_and_byte_limits(config, other_bytes, requests):
+    ctx = make_context(dram=32, **config)
+    sizes = (10, 20, 30, 40)
+    add_job(ctx, C2, requested_bytes=other_bytes)
+    add_job(ctx, C3, NODE3, requested_bytes=1_000)
+    outputs = handle(ctx, evolve(FETCH, spec=evolve(make_spec("g", 4), sizes=sizes)))
+    assert outputs == [make_request(*blocks) for blocks in requests]
+    job = ctx.state.jobs[C1]
+    count = sum(map(len, requests))
+    assert (job.requested_mask, job.requested_bytes) == (2**count - 1, sum(sizes[:count]))
+    assert (job.tries, job.retry_at) == (int(count > 0), NOW + 1_000)
 
 
-def test_spill_of_corrupt_source_reports_source_lost(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.corrupt_blocks(next(iter_tier_instances_of_copy(world, C1)))
-    world.send_order(make_spill_to_shared_store_order())
-    world.complete_io(world.oldest_operation(CloneInstance))
-    assert world.items_reported_to_directory()[-2:] == [
-        CopyFailed(C2, Reason.CORRUPT),
-        CopyLost(C1, Reason.CORRUPT),
+def test_received_blocks_are_stored_once_and_make_way_for_the_next_request():
+    ctx = make_context(fetch_chunk=1, fetches_bytes_max=32)
+    spec = make_spec("g", 4)
+    memory = make_instance(C1, 0, 4)
+    assert handle(ctx, make_fetch("g", C1, 4)) == [make_request(0), make_request(1)]
+    assert handle(ctx, make_blocks(1)) == [
+        make_request(2),
+        StoreBlocks(2, memory, spec, (1,), (101,), (b"1",)),
     ]
+    assert_ignored(ctx, make_blocks(1))
+    # Block 3 arrives although it is not requested.
+    assert handle(ctx, make_blocks(1, 3, 2)) == [
+        StoreBlocks(3, memory, spec, (3, 2), (103, 102), (b"3", b"2"))
+    ]
+    job = ctx.state.jobs[C1]
+    assert (job.storing_mask, job.requested_mask, job.requested_bytes, job.tries) == (14, 1, 16, 0)
+    assert handle(ctx, events.BlocksStored(2, C1)) == []
+    assert_ignored(ctx, make_blocks(1))
+    assert handle(ctx, evolve(make_blocks(0), data=())) == [
+        StoreBlocks(4, memory, spec, (0,), (100,))
+    ]
+    assert ctx.state.jobs[C1].retry_at == 0
+    assert_ignored(ctx, NodeRefused(N2, TOKEN, C9, Refusal("Freeing")))
+    assert handle(ctx, events.BlocksStored(4, C1)) == []
+    manifest = job.manifest
+    assert handle(ctx, events.BlocksStored(3, C1)) == [VerifyInstance(5, memory, spec, manifest)]
+    assert ctx.state.copies[C1].checksums == (100, 101, 102, 103)
+    assert handle(ctx, events.InstanceVerified(5, C1, manifest)) == [CopyDone(C1, manifest)]
+    assert (ctx.state.jobs, ctx.state.fetch_tokens) == ({}, {})
 
 
-def test_spill_freed_midway_is_reported_only_after_object_is_deleted(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(make_spill_to_shared_store_order())
-    world.send_order(orders.FreeObject(C2, STORE))
-    assert Freed(C2) not in world.items_reported_to_directory()
-    world.expect_refusal(make_read(C2), "StaleCopy")
-    world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == Freed(C2)
+def test_stored_block_does_not_postpone_the_request_timeout():
+    ctx = start_fetch()
+    handle(ctx, make_blocks(0))
+    ctx.now += 10
+    assert (handle(ctx, events.BlocksStored(2, C1)), ctx.state.jobs[C1].retry_at) == (
+        [],
+        NOW + 1_000,
+    )
 
 
-def make_store_fetch(copy):
-    return evolve(make_fetch("a", copy), source=STORE, source_address=Peer(""))
+@pytest.mark.parametrize(
+    "change",
+    [{"token": "other"}, {"copy": C1}, {"blocks": (0, 2)}, {"checksums": (1,)}, {"data": (b"a",)}],
+)
+def test_malformed_blocks_are_ignored(change):
+    assert_ignored(start_fetch(), evolve(make_blocks(0, 1), **change))
 
 
-def test_jobs_beyond_the_limit_start_in_order_unless_freed() -> None:
-    world = NodeHarness(make_config(dram=32, jobs_max=1))
-    world.register()
-    world.put(C9, "b")
-    spill = orders.Spill(make_copy_id(4), make_spec("b"), manifest_of("b"), C9, STORE, 5_000)
-    for body in (make_store_fetch(C1), make_store_fetch(C2), spill, spill, make_store_fetch(C3)):
-        world.send_order(body)
-    world.send_order(orders.Free(C2))
-    started = []
-    while clones := world.pending_operations(CloneInstance):
-        started += [clone.target.copy for clone in clones]
-        assert len(clones) == 1
-        world.fail_io(clones[0])
-    assert started == [C1, spill.copy, C3]
+@pytest.mark.parametrize("is_freed", [False, True])
+@pytest.mark.parametrize(
+    ("event", "reason"),
+    [
+        (events.WorkFailed(2, C1, Reason.NO_SPACE), Reason.NO_SPACE),
+        (events.WorkFailed(3, C1, Reason.LOST), Reason.LOST),
+        (events.InstanceVerified(3, C1, b"x"), Reason.CORRUPT),
+    ],
+)
+def test_fetch_fails_with_its_storage_operation_unless_freed(event, reason, is_freed):
+    ctx = start_fetch()
+    handle(ctx, make_blocks(0, 1))
+    if event.job == 3:
+        handle(ctx, events.BlocksStored(2, C1))
+    if is_freed:
+        handle(ctx, orders.Free(C1))
+    release = ReleaseInstance(event.job + 1, MEMORY)
+    assert handle(ctx, event) == [release if is_freed else CopyFailed(C1, reason)]
+    assert (ctx.state.jobs, ctx.state.fetch_tokens) == ({}, {})
 
 
-def test_hung_store_does_not_block_fetches_from_peers() -> None:
-    world = NodeHarness(make_config(dram=32, jobs_max=1))
-    world.register()
-    for body in (make_store_fetch(C1), make_store_fetch(C2), make_fetch("a", C3)):
-        world.send_order(body)
-    assert len(world.sent_messages(requests.Read)) == 1
+@pytest.mark.parametrize(
+    ("refusal", "reason"),
+    [
+        ("Overloaded", None),
+        ("NotVerified", None),
+        ("TierFailed", None),
+        ("Corrupt", Reason.CORRUPT),
+        ("Freeing", Reason.FAILED),
+    ],
+)
+def test_refusal_by_the_source_shortens_the_timeout_or_fails_the_fetch(refusal, reason):
+    ctx = start_fetch(fetch_retry_ms=7)
+    assert_ignored(ctx, NodeRefused(N2, "other", C9, Refusal(refusal)))
+    outputs = handle(ctx, NodeRefused(N2, TOKEN, C9, Refusal(refusal)))
+    retries = [job.retry_at for job in ctx.state.jobs.values()]
+    assert (outputs, retries) == (([CopyFailed(C1, reason)], []) if reason else ([], [NOW + 7]))
 
 
-def test_spill_does_not_count_toward_the_copy_limit() -> None:
-    """The directory counts only local copies, so it expects the node to accept another."""
-    world = NodeHarness(make_config(copies_max=2))
-    world.register()
-    world.put(C1, "a")
-    world.send_order(make_spill_to_shared_store_order())
-    world.put(C3, "c")
-    world.reserve(C9, "d")
-    assert world.items_reported_to_directory()[-1] == CopyFailed(C9, Reason.NO_SPACE)
+def test_unreachable_peer_only_advances_the_retries_of_its_fetches():
+    ctx = make_context(fetch_retry_ms=7)
+    for copy, source, retry_at in [
+        (C1, NODE2, NOW + 8),
+        (C2, NODE2, NOW + 6),
+        (C3, NODE3, NOW + 8),
+        (C4, "node/n4", 0),
+    ]:
+        add_job(ctx, copy, source, retry_at=retry_at)
+    assert (handle(ctx, events.PeerUnreachable(NODE2)), ctx.no_op) == ([], False)
+    assert [job.retry_at for job in ctx.state.jobs.values()] == [NOW + 7, NOW + 6, NOW + 8, 0]
+    assert_ignored(ctx, events.PeerUnreachable(Peer("node/n4")))
+
+
+@pytest.mark.parametrize(("limit", "retry_at"), [(48, NOW + 1), (49, NOW + 1_000)])
+def test_only_waiting_fetches_of_the_same_source_resume(limit, retry_at):
+    ctx = make_context(dram=32, fetches_bytes_max=limit)
+    add_job(ctx, C1, NODE3, retry_at=NOW + 1)
+    add_job(ctx, C2)
+    add_job(ctx, C3, retry_at=NOW + 1, requested_mask=1, requested_bytes=16)
+    add_job(ctx, C4, retry_at=NOW + 1)
+    add_job(ctx, C5, retry_at=NOW + 1)
+    copy_jobs._resume_fetches(ctx, NODE2)
+    assert take_outputs(ctx) == [make_request(0, 1, number=4)]
+    assert ctx.state.jobs[C5].retry_at == retry_at
+
+
+def test_received_blocks_resume_a_waiting_fetch():
+    ctx = start_fetch(fetches_bytes_max=32)
+    assert handle(ctx, make_fetch("g", C2)) == []
+    assert handle(ctx, make_blocks(0, 1))[0] == make_request(0, 1, number=2)

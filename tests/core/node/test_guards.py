@@ -4,15 +4,39 @@ A guard ends only when that process or node releases it, or is known to be gone.
 """
 
 import pytest
+from attrs import evolve
 
 from pinfold.core import events, orders, reports, requests
-from pinfold.core.effects import ReleaseInstance
-from pinfold.core.ids import NodeName, Peer, Tier
+from pinfold.core.effects import ReleaseInstance, Reply
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.node import guards
 from pinfold.core.node.guards import describe_overdue_and_failing_operations
-from pinfold.core.reports import Freed, Sealed
+from pinfold.core.node.state import Guard, OpKind, ReleaseRetry
+from pinfold.core.reports import Condition, Freed, Sealed
+from pinfold.core.requests import Acquire, Guarded, Let, LetGo
 from pinfold.settings.sources import load
+from tests.support.bare_node import (
+    C1,
+    C2,
+    C3,
+    DRAM,
+    NOW,
+    RETIRING,
+    SPARE,
+    SSD,
+    VERIFIED,
+    add_copy,
+    add_reservation,
+    assert_ignored,
+    assert_refused,
+    handle,
+    make_context,
+)
 from tests.support.node_harness import (
+    N2,
     READER,
+    STORE,
     WRITER,
     NodeHarness,
     block_content,
@@ -25,10 +49,9 @@ from tests.support.node_harness import (
     slot_numbers,
 )
 
-C1 = make_copy_id(1)
-C2 = make_copy_id(2)
-C3 = make_copy_id(3)
 ENGINE = "process:17/400"
+ACQUIRE = Acquire(WRITER, "g", "process:1", C1)
+RESERVED = {"condition": Condition.RESERVED}
 
 
 @pytest.fixture(name="world")
@@ -277,3 +300,95 @@ def test_fenced_node_refuses_requests_and_sends_nothing(world: NodeHarness) -> N
     assert world.replies[-1][1].refusal.reason == "Fenced"
     world.tick(100_000)
     assert world.sent == []
+
+
+def test_guard_on_a_missing_instance_violates_an_invariant():
+    ctx = make_context()
+    with pytest.raises(InvariantViolation, match=r"^USE-1"):
+        ctx.adjust_access_guard_count(add_copy(ctx, C1).id, SSD, 1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "write", "reason", "check"),
+    [
+        ({"store": STORE}, False, "StaleCopy", "copy_known"),
+        ({"store": STORE}, True, "StaleCopy", "copy_known"),
+        ({"condition": Condition.FREEING}, False, "Freeing", "not_freeing"),
+        ({"condition": Condition.FREEING}, True, "Freeing", "not_freeing"),
+        ({**RESERVED, "failed": Reason.LOST}, False, "StaleCopy", "not_failed"),
+        ({**RESERVED, "failed": Reason.LOST}, True, "StaleCopy", "not_failed"),
+        (RESERVED, False, "NotVerified", "verified"),
+        (RESERVED, True, "BadRequest", "is_the_writer"),
+        ({"stages": {DRAM: RETIRING}}, False, "NotVerified", "verified"),
+        ({}, True, "BadRequest", "write_not_ended"),
+        ({**RESERVED, "writer": WRITER, "stages": {}}, True, "Overloaded", "has_space"),
+    ],
+)
+def test_guard_refusal_names_the_failed_check(fields, write, reason, check):
+    ctx = make_context()
+    add_copy(ctx, C1, **fields)
+    assert_refused(ctx, evolve(ACQUIRE, write=write), reason, check)
+
+
+def test_guard_belongs_to_its_token_and_client():
+    ctx = make_context(guards_max=1)
+    add_copy(ctx, C1, {SSD: SPARE, DRAM: VERIFIED})
+    granted = Reply(WRITER, Guarded("n1", "g", C1, 1, DRAM, ((0, 2),)))
+    assert handle(ctx, ACQUIRE) == handle(ctx, ACQUIRE) == [granted]
+    assert ctx.state.guards == {1: Guard(1, C1, DRAM, "process:1", WRITER, "g", False, False, NOW)}
+    assert not ctx.state.copies[C1].mapped
+    for change in ({"copy": C2}, {"owner": "process:2"}, {"write": True}):
+        assert_refused(ctx, evolve(ACQUIRE, **change), "BadRequest", "token_unused")
+    assert_refused(ctx, evolve(ACQUIRE, token="h", owner="x"), "BadRequest", "owner_is_known")
+    assert_refused(ctx, evolve(ACQUIRE, token="h"), "Overloaded", "guards_max")
+    for request in (Let(READER, "let", 1), Let(WRITER, "let", 2)):
+        assert_refused(ctx, request, "UnknownGuard", "guard_known")
+    assert handle(ctx, Let(WRITER, "let", 1)) == [Reply(WRITER, LetGo("n1", "let", 1))]
+
+
+def test_peer_guards_are_listed_and_released_per_shard_and_incarnation():
+    ctx = make_context()
+    other = CopyId(1, 1, 0)
+    add_copy(ctx, C1)
+    add_copy(ctx, other)
+    owners = ["peer:n2/5", "peer:n2/6", "peer:n2/5", "peer:a:b/c/7", "peer:n2/x", "process:1/8"]
+    for number, owner in enumerate(owners):
+        handle(ctx, Acquire(READER, str(number), owner, C1))
+    handle(ctx, Acquire(READER, "other", "peer:n2/5", other))
+    assert guards.list_peers_reading_copies(ctx.state, 0) == (("n2", 5), ("n2", 6), ("a:b/c", 7))
+    assert not guards.is_copy_locked_in_its_tier(ctx.state, C1)
+    assert guards.find_write_guard(ctx.state, C1) is None
+    handle(ctx, orders.PeerGone(0, 2, N2, 5))
+    assert (list(ctx.state.guards), ctx.no_op) == ([2, 4, 5, 6, 7], False)
+    assert_ignored(ctx, orders.PeerGone(0, 2, N2, 5))
+    assert_ignored(ctx, events.ProcessExited("process:1"))
+
+
+def test_guard_locks_only_its_own_copy():
+    ctx = make_context()
+    add_reservation(ctx, C1)
+    handle(ctx, evolve(ACQUIRE, write=True, stay=True))
+    assert [guards.is_copy_locked_in_its_tier(ctx.state, copy) for copy in (C1, C2)] == [
+        True,
+        False,
+    ]
+    assert [guards.find_write_guard(ctx.state, copy) for copy in (C1, C2)] == [
+        ctx.state.guards[1],
+        None,
+    ]
+
+
+@pytest.mark.parametrize("age_ms", [9, 10])
+def test_overdue_work_is_described_with_its_age(age_ms):
+    ctx = make_context()
+    add_copy(ctx, C1)
+    handle(ctx, ACQUIRE)
+    ctx.begin_storage_op(OpKind.LOAD, C2, SSD)
+    ctx.state.unreadable_since = {C1: NOW, SSD: NOW}
+    ctx.state.release_retries[C3, SSD] = ReleaseRetry(0, 4)
+    overdue = ["guard 1 on c0.1.0 by process:1 for 10 ms", "a read of c0.2.0 has run for 10 ms"]
+    assert guards.describe_overdue_and_failing_operations(ctx.state, NOW + age_ms, 10, 9) == (
+        f"reads of SSD fail, and none has succeeded for {age_ms} ms",
+        *overdue * (age_ms == 10),
+        "release of c0.3.0 in SSD failed 4 times",
+    )

@@ -1,10 +1,12 @@
-"""A node's dispatch, timers, startup and sizing, each on a state built by hand."""
+"""A node's dispatch, order fencing, timers, startup and sizing."""
+
+from typing import Any
 
 import attrs
 import pytest
 from attrs import evolve
 
-from pinfold.core import events, orders, requests
+from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import NO_COPY, Reason
 from pinfold.core.node import Node
@@ -51,10 +53,96 @@ from tests.support.bare_node import (
     make_instance,
     make_refusal,
 )
-from tests.support.node_harness import READER, WRITER, make_config, make_read, make_write
+from tests.support.node_harness import (
+    READER,
+    WRITER,
+    NodeHarness,
+    make_config,
+    make_copy_id,
+    make_fetch,
+    make_read,
+    make_write,
+)
 
 FOUND = events.InstanceFound(C1, SPEC, MANIFEST, SSD)
 FILE = Instance(C1, SSD)
+
+
+@pytest.fixture(name="world")
+def node_harness_fixture() -> NodeHarness:
+    world = NodeHarness()
+    world.register()
+    return world
+
+
+@pytest.mark.parametrize(
+    ("term", "incarnation", "number"), [(1, 1, 1), (1, 1, 0), (0, 1, 9), (1, 0, 9), (1, 2, 9)]
+)
+def test_stale_or_foreign_order_is_dropped(
+    world: NodeHarness, term: int, incarnation: int, number: int
+) -> None:
+    world.reserve(C1, "a")
+    world.expect_no_change(orders.Order(0, term, incarnation, number, orders.Free(C1)))
+
+
+def test_order_before_registration_has_no_effect() -> None:
+    world = NodeHarness()
+    world.expect_no_change(orders.Order(0, 0, 0, 1, orders.Free(C1)))
+    world.expect_no_change(orders.Order(7, 1, 1, 1, orders.Free(C1)))
+
+
+def test_node_resets_order_numbers_and_sends_inventory_in_new_term(world: NodeHarness) -> None:
+    world.put(C1, "a")
+    world.sent.clear()
+    world.step(orders.Order(0, 2, 1, 1, orders.Free(C3)))
+    inventory = world.sent_messages(reports.Inventory)[-1]
+    assert (inventory.term, inventory.number) == (2, 1)
+    assert [entry.copy for entry in inventory.entries] == [C1]
+    world.expect_no_change(orders.Order(0, 1, 1, 99, orders.Free(C1)))
+
+
+def test_cloned_node_state_machine_is_independent(world: NodeHarness) -> None:
+    world.put(C1, "a")
+    other = world.node.copy()
+    before = world.node.state.copy()
+    other.step(make_read(C1), world.now)
+    other.step(orders.Order(0, 1, 1, 99, orders.Free(C1)), world.now)
+    assert world.node.state == before
+    assert other.state != before
+
+
+def test_same_events_give_same_node_outputs() -> None:
+    """The node's state machine is deterministic (DET-1)."""
+
+    def run_scenario() -> list[Any]:
+        world = NodeHarness()
+        world.register()
+        for number in range(1, 5):
+            world.put(make_copy_id(number), str(number))
+        world.complete_all_io()
+        world.send_order(orders.Free(C1))
+        world.complete_all_io()
+        return [world.sent, world.replies, world.node.state]
+
+    assert run_scenario() == run_scenario()
+
+
+def test_unknown_event_type_raises_type_error(world: NodeHarness) -> None:
+    with pytest.raises(TypeError, match="cannot handle str"):
+        Node(world.node.config, "b").step("hello", 0)  # type: ignore[arg-type]
+
+
+def test_node_status_lists_guards_and_jobs(world: NodeHarness) -> None:
+    world.put(C1, "a")
+    world.send_order(make_fetch("b", C2))
+    world.step(make_read(C1))
+    world.step(requests.NodeStat(READER, "stat"))
+    status = world.sent_responses(requests.NodeStatus)[-1]
+    assert status.copies == 2
+    assert status.jobs == ("fetch c0.2.0 from c0.9.0",)
+    assert [line.split(" ")[0] for line in status.guards] == ["LOAD"]
+    assert world.sent_responses(requests.NodeRefused) == []
+    assert NO_COPY not in world.node.state.copies
 
 
 def make_tiers(*slots):

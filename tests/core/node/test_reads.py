@@ -1,44 +1,60 @@
-"""A node's reads and frees: freed data is never returned, and data in use is never freed."""
-
-from typing import Any
+"""A node's reads: refusals, errors and access counts."""
 
 import pytest
+from attrs import evolve
 
-from pinfold.core import events, orders, reports, requests
+from pinfold.core import events, reports, requests
 from pinfold.core.effects import (
     CloneInstance,
-    ListStore,
+    Instance,
     LoadBlocks,
     ReleaseInstance,
+    Reply,
     StoreBlocks,
     VerifyInstance,
 )
-from pinfold.core.evolve import evolve
+from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.node.guards import describe_overdue_and_failing_operations
-from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, StoreScanned
-from pinfold.transport.codec import encode_message
+from pinfold.core.node.state import OpKind, StorageOp, TierRoom
+from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, TierChanged
+from pinfold.core.requests import Blocks, HaveRead, Read
+from tests.support.bare_node import (
+    C1,
+    C2,
+    C3,
+    C4,
+    C5,
+    DRAM,
+    FILLING,
+    HBM,
+    NOW,
+    SPARE,
+    SPEC,
+    SSD,
+    SUMS,
+    VERIFIED,
+    add_copy,
+    assert_refused,
+    fail_op,
+    handle,
+    make_context,
+    make_refusal,
+)
 from tests.support.node_harness import (
     READER,
-    STORE,
     WRITER,
     NodeHarness,
-    block_content,
     checksums_of,
     iter_tier_instances_of_copy,
     make_config,
     make_copy_id,
     make_fetch,
     make_read,
-    make_spec,
     make_write,
     manifest_of,
 )
-
-C1 = make_copy_id(1)
-C2 = make_copy_id(2)
-C3 = make_copy_id(3)
-C9 = make_copy_id(9)
+from tests.support.node_io import MEMORY, READ, make_end_write_request, make_readable
 
 
 @pytest.fixture(name="world")
@@ -46,10 +62,6 @@ def node_harness_fixture() -> NodeHarness:
     world = NodeHarness()
     world.register()
     return world
-
-
-def make_end_write_request(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
-    return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
 def test_invalid_reads_are_refused_without_effect(world: NodeHarness) -> None:
@@ -200,136 +212,6 @@ def test_late_and_duplicate_completions_are_ignored(world: NodeHarness) -> None:
     world.expect_no_change(events.WorkFailed(operation.job, C1, Reason.LOST))
 
 
-def test_unknown_copy_is_reported_freed_immediately(world: NodeHarness) -> None:
-    world.send_order(orders.Free(C1))
-    assert world.items_reported_to_directory() == [Freed(C1)]
-
-
-def test_copy_is_reported_freed_only_after_read_and_storage_release_end(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.step(make_read(C1))
-    world.send_order(orders.Free(C1))
-    world.expect_refusal(make_read(C1, token="new"), "Freeing")
-    assert not world.pending_operations(ReleaseInstance)
-    world.complete_io(world.oldest_operation(LoadBlocks))
-    assert world.sent_responses(requests.Blocks)[-1].data[0] == block_content("a", 0)
-    assert world.used_slots() == 2
-    assert Freed(C1) not in world.items_reported_to_directory()
-    world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert world.used_slots() == 0
-    assert world.items_reported_to_directory()[-1] == Freed(C1)
-
-
-def test_free_during_write_refuses_the_writer(world: NodeHarness) -> None:
-    world.reserve(C1, "a")
-    world.step(make_write(C1, "a"))
-    world.step(make_end_write_request("a"))
-    world.send_order(orders.Free(C1))
-    world.expect_refusal(make_write(C1, "a", token="new"), "Freeing")
-    world.complete_all_io()
-    reasons = [answer.refusal.reason for answer in world.sent_responses(requests.NodeRefused)]
-    assert reasons == ["Freeing", "Freeing", "Freeing"]
-    assert world.items_reported_to_directory() == [Freed(C1)]
-
-
-def test_release_of_missing_data_succeeds(world: NodeHarness) -> None:
-    """The data is already gone, so the slots are freed and the release is not retried."""
-    world.put(C1, "a")
-    world.send_order(orders.Free(C1))
-    world.fail_io(world.oldest_operation(ReleaseInstance), Reason.LOST)
-    assert world.items_reported_to_directory()[-1] == Freed(C1)
-    assert world.used_slots() == 0
-    assert not world.node.state.release_retries
-
-
-def test_failed_release_keeps_slots_and_is_retried(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(orders.Free(C1))
-    world.fail_io(world.oldest_operation(ReleaseInstance))
-    assert world.used_slots() == 2
-    assert world.ready.alarm == 200
-    world.tick(100)
-    assert not world.operations
-    world.tick(100)
-    world.fail_io(world.oldest_operation(ReleaseInstance))
-    world.tick(399)
-    assert not world.operations
-    world.tick(1_000)
-    world.tick(1_000)
-    assert len(world.operations) == 1  # no further retry starts while one is running
-    assert (
-        "release of c0.1.0 in DRAM failed 2 times"
-        in world.sent_messages(reports.Heartbeat)[-1].stuck
-    )
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == Freed(C1)
-    assert world.used_slots() == 0
-
-
-def test_node_lists_and_deletes_shared_store_objects_on_order(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C1, STORE, 5_000))
-    world.complete_all_io()
-    world.send_order(orders.Scan(STORE))
-    world.complete_io(world.oldest_operation(ListStore))
-    assert world.items_reported_to_directory()[-1] == StoreScanned(
-        STORE, world.term, world.order_number, (C2,)
-    )
-    world.send_order(orders.FreeObject(C2, STORE))
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == Freed(C2)
-    assert C2 not in world.node.state.copies
-    world.send_order(orders.Scan(STORE))
-    world.complete_io(world.oldest_operation(ListStore))
-    assert world.items_reported_to_directory()[-1] == StoreScanned(
-        STORE, world.term, world.order_number, ()
-    )
-
-
-def test_large_store_listing_is_split_into_several_messages(world: NodeHarness) -> None:
-    world.send_order(orders.Scan(STORE))
-    listing = world.oldest_operation(ListStore)
-    del world.operations[listing.job]
-    objects = tuple([CopyId(0, 2**49 + number, 0) for number in range(400_000)])
-    world.step(events.StoreListed(listing.job, STORE, objects))
-    scan_reports = [
-        message
-        for message in world.sent_messages(reports.Report)
-        if isinstance(message.facts[0], StoreScanned)
-    ]
-    assert all(encode_message(message, "node/n1") for message in scan_reports)
-    assert sum([message.facts[0].objects for message in scan_reports], ()) == objects
-    assert {message.facts[0].parts for message in scan_reports} == {len(scan_reports)}
-
-
-def test_large_store_scan_result_is_split_into_several_reports(world: NodeHarness) -> None:
-    world.send_order(orders.Scan(STORE))
-    listing = world.oldest_operation(ListStore)
-    del world.operations[listing.job]
-    spec = evolve(make_spec("a"), block_ids=tuple([f"{number:064}" for number in range(4_096)]))
-    entry = reports.InventoryEntry(C1, Condition.VERIFIED, b"m", Tier.REMOTE_SSD, 1, spec)
-    found = tuple([evolve(entry, copy=make_copy_id(number)) for number in range(1, 33)])
-    world.step(events.StoreListed(listing.job, STORE, (C1,), found))
-    scan_reports = [
-        message
-        for message in world.sent_messages(reports.Report)
-        if isinstance(message.facts[0], StoreScanned)
-    ]
-    assert all(encode_message(message, "node/n1") for message in scan_reports)
-    assert sum([message.facts[0].found for message in scan_reports], ()) == found
-    assert [message.facts[0].objects for message in scan_reports] == [
-        (C1,),
-        *[()] * (len(scan_reports) - 1),
-    ]
-
-
-def test_store_scan_of_earlier_term_is_not_reported(world: NodeHarness) -> None:
-    world.send_order(orders.Scan(STORE))
-    world.step(orders.HeartbeatSeen(0, 2, 1, inventory=False))
-    world.complete_io(world.oldest_operation(ListStore))
-    assert world.items_reported_to_directory() == []
-
-
 def test_shared_memory_reads_count_as_accesses() -> None:
     """A read through shared memory makes the copy hot, and is counted for the directory.
 
@@ -357,7 +239,133 @@ def test_fetch_by_node_does_not_count_as_access() -> None:
     assert world.node.state.reads == {C1: 1}
 
 
-def test_store_listings_never_overlap(world: NodeHarness) -> None:
-    for _ in range(3):
-        world.send_order(orders.Scan(STORE))
-    assert [type(operation) for operation in world.operations.values()] == [ListStore]
+@pytest.mark.parametrize(
+    ("change", "reason", "check"),
+    [
+        ({"copy": C2}, "StaleCopy", "copy_known"),
+        ({"blocks": (0, 1, 2)}, "TooLarge", "request_blocks_max"),
+        ({"blocks": (0, 2)}, "BadRequest", "blocks_in_range"),
+    ],
+)
+def test_invalid_read_names_the_failed_check(change, reason, check):
+    assert_refused(make_readable({"request_blocks_max": 2}), evolve(READ, **change), reason, check)
+
+
+@pytest.mark.parametrize(("known", "loaded"), [(True, (2, 0)), (False, (0, 1, 2))])
+def test_read_returns_the_requested_blocks_in_their_order(known, loaded):
+    sums = checksums_of("g", 3)
+    ctx = make_readable(blocks=3, checksums=sums if known else ())
+    ctx.state.unreadable_since = {C1: 1, DRAM: 1, C2: 1, SSD: 1}
+    (load,) = handle(ctx, evolve(READ, blocks=(2, 0)))
+    assert (load.blocks, load.unverified) == (loaded, False)
+    done = events.BlocksLoaded(
+        1, C1, tuple(sums[i] for i in loaded), tuple(b"%d" % i for i in loaded)
+    )
+    blocks = Blocks(
+        "n1", "r", C1, (2, 0), (16, 16), "crc32", (sums[2], sums[0]), DRAM, (b"2", b"0")
+    )
+    assert handle(ctx, done) == [Reply(READER, blocks)]
+    assert (ctx.state.copies[C1].checksums, ctx.state.unreadable_since) == (sums, {C2: 1, SSD: 1})
+
+
+@pytest.mark.parametrize(
+    ("known", "found", "data"),
+    [(SUMS, SUMS[:1], ()), (SUMS, SUMS, (b"a",)), (SUMS, (SUMS[0], 0), ()), ((), (1, 2), ())],
+)
+def test_load_that_does_not_match_loses_the_copy(known, found, data):
+    ctx = make_readable(checksums=known)
+    handle(ctx, READ)
+    lost, _, reply = handle(ctx, events.BlocksLoaded(1, C1, found, data))
+    assert (lost, reply.message.refusal.reason) == (CopyLost(C1, Reason.CORRUPT), "Corrupt")
+    assert ctx.state.copies[C1].checksums == known
+
+
+@pytest.mark.parametrize(
+    ("client", "patient", "block", "reads", "touched", "promoted"),
+    [
+        (READER, False, 0, {C1: 1}, True, True),
+        (READER, False, 1, {C1: 0}, True, True),
+        (READER, True, 0, {}, True, False),
+        ("", False, 0, {}, False, False),
+    ],
+)
+def test_only_a_client_read_counts_and_promotes(client, patient, block, reads, touched, promoted):
+    ctx = make_readable({"tiers": (TierRoom(HBM, 8), TierRoom(DRAM, 8))})
+    add_copy(ctx, C2)
+    handle(ctx, Read(client, "r", C1, (block,), patient))
+    assert len(handle(ctx, events.BlocksLoaded(1, C1, (SUMS[block],)))) == bool(client)
+    assert (ctx.state.reads, C1 in ctx.state.promotions) == (reads, promoted)
+    assert list(ctx.state.lru[DRAM]) == ([C2, C1] if touched else [C1, C2])
+
+
+def test_later_request_of_a_split_read_does_not_make_a_copy_hot():
+    ctx = make_readable({"promote": False}, stages=SSD)
+    for job, block in enumerate((0, 1), 1):
+        handle(ctx, evolve(READ, blocks=(block,)))
+        handle(ctx, events.BlocksLoaded(job, C1, (SUMS[block],)))
+    assert ctx.state.recent_reads == {C1: 1}
+
+
+def test_shared_memory_reads_add_up_and_the_oldest_are_dropped():
+    ctx = make_context(reads_told_max=2)
+    for copy in (C1, C2, C3):
+        add_copy(ctx, copy)
+    ctx.state.reads = {C5: 1, C1: 10}
+    handle(ctx, HaveRead(READER, ((C4, 9), (C1, 2), (C2, 3), (C1, 4))))
+    assert list(ctx.state.reads.items()) == [(C2, 3), (C1, 16)]
+    assert (list(ctx.state.lru[DRAM]), ctx.no_op) == ([C3, C2, C1], True)
+    handle(ctx, HaveRead(READER, ((C3, 1),)))
+    assert (ctx.state.reads, ctx.state.shared_reads) == ({C1: 16, C3: 1}, {C1: 6, C3: 1})
+
+
+@pytest.mark.parametrize(
+    ("reason", "failing", "is_lost"),
+    [
+        (Reason.FAILED, {}, False),
+        (Reason.FAILED, {C1: NOW - 99, DRAM: NOW - 99}, False),
+        (Reason.FAILED, {C1: NOW - 100}, True),
+        (Reason.FAILED, {DRAM: NOW - 100}, True),
+        (Reason.DEADLINE, {DRAM: NOW - 100}, True),
+        (Reason.NO_SPACE, {C1: 0, DRAM: 0}, False),
+    ],
+)
+def test_read_errors_lose_a_copy_at_the_limit(reason, failing, is_lost):
+    ctx = make_readable({"unreadable_limit_ms": 100, "fetch_retry_ms": 7})
+    ctx.state.unreadable_since = dict(failing)
+    handle(ctx, READ)
+    lost = [
+        CopyLost(C1, Reason.LOST),
+        ReleaseInstance(2, MEMORY),
+        make_refusal(READER, "r", C1, "StaleCopy", "EIO"),
+    ]
+    retry = [make_refusal(READER, "r", C1, "TierFailed", "EIO", retry_after_ms=7)]
+    assert fail_op(ctx, 1, reason) == (lost if is_lost else retry)
+    assert ctx.state.unreadable_since == {C1: NOW, DRAM: NOW, **failing}
+
+
+def test_read_that_is_retried_on_the_spare_keeps_its_priority():
+    ctx = make_readable(stages={SSD: SPARE, DRAM: VERIFIED})
+    handle(ctx, Read(READER, "r", C1, (1,), patient=True, unverified=True))
+    assert fail_op(ctx, 1, Reason.LOST) == [
+        TierChanged(C1, SSD),
+        ReleaseInstance(2, MEMORY),
+        LoadBlocks(3, Instance(C1, SSD), SPEC, (1,)),
+    ]
+    assert ctx.state.ops[3] == StorageOp(
+        3,
+        OpKind.LOAD,
+        C1,
+        SSD,
+        NOW,
+        ((C1, SSD),),
+        READER,
+        "r",
+        (1,),
+        loaded=(1,),
+        low_priority=True,
+    )
+
+
+def test_verified_copy_without_a_readable_instance_violates_an_invariant():
+    with pytest.raises(InvariantViolation, match=r"^COPY-2"):
+        handle(make_readable(stages={DRAM: FILLING}), READ)

@@ -1,38 +1,42 @@
-"""Registration, heartbeats, inventories, and rejoining with the same or a new boot ID."""
+"""A node's registration, and rejoining with the same or a new boot ID."""
 
 import pytest
 from attrs import evolve
 
-from pinfold.backends.tier import Found
-from pinfold.core import events, orders, reports, requests
-from pinfold.core.effects import LoadBlocks, ReleaseInstance
-from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier, manifest_hash
-from pinfold.core.node import registration
-from pinfold.core.node.state import TierRoom
-from pinfold.core.reports import (
-    Condition,
-    CopyFailed,
-    CopyLost,
-    Freed,
-    Heartbeat,
-    Inventory,
-    Register,
-    Sealed,
+from pinfold.core import events, orders, reports
+from pinfold.core.effects import Send
+from pinfold.core.ids import NodeName, Peer
+from pinfold.core.node import Node, registration
+from pinfold.core.reports import Condition, Freed, Heartbeat, Inventory, Register
+from pinfold.core.requests import NodeStat, NodeStatus
+from tests.support.bare_node import (
+    C1,
+    NOW,
+    SSD,
+    TWO_SHARDS,
+    assert_ignored,
+    change_link,
+    handle,
+    take_outputs,
 )
 from tests.support.node_harness import (
+    DIRECTORY,
     READER,
+    STORE,
     NodeHarness,
     make_config,
     make_copy_id,
-    make_read,
-    make_spec,
     manifest_of,
 )
+from tests.support.node_links import EMPTY, SEEN, SENDING, check_link_change, make_linked
 
-C1 = make_copy_id(1)
-C2 = make_copy_id(2)
-C3 = make_copy_id(3)
 N1 = NodeName("n1")
+REGISTER = Register("n1", "b1", "node/n1", 12, EMPTY, (STORE,), 4, copies_max=1_000_000)
+REGISTERED = orders.Registered(0, 2, "n1", "b1", 3, 1_000)
+TAKEN = orders.NameTaken(0, 2, "n1", "b1", 7, "node/old", heard_ms=50, lease_ms=30, left_ms=9)
+OTHER_CLUSTER = orders.OtherCluster(0, 2, "n1", "b1", "x")
+NEW = {"registered": False, "incarnation": 0, "register_tries": 4}
+RETRYING = {"registered": False, "register_at": NOW + 200, "register_tries": 1}
 
 
 def make_registered_response(
@@ -83,104 +87,6 @@ def test_stale_registration_response_is_dropped() -> None:
     world.expect_no_change(make_registered_response(incarnation=6, term=1))
 
 
-def test_heartbeats_and_inventories_are_periodic() -> None:
-    world = NodeHarness()
-    world.register()
-    world.put(C1, "a")
-    world.sent.clear()
-    for _ in range(60):
-        world.tick(1_000)
-    heartbeats = world.sent_messages(Heartbeat)
-    assert len(heartbeats) == 60
-    assert (heartbeats[-1].number, heartbeats[-1].tiers[0].used) == (1, 2)
-    assert [entry.copy for entry in world.sent_messages(Inventory)[-1].entries] == [C1]
-    assert len(world.sent_messages(Inventory)) == 1
-
-
-def test_inventory_is_paged_and_repeats_copy_failure_reports() -> None:
-    world = NodeHarness(make_config(inventory_part=2))
-    world.register()
-    world.put(C1, "a")
-    world.reserve(C2, "b")
-    world.reserve(C3, "c", 5)
-    world.step(make_read(C1))
-    world.send_order(orders.Free(C1))
-    world.sent.clear()
-    world.step(orders.HeartbeatSeen(0, 1, 1, inventory=True))
-    first, second = world.sent_messages(Inventory)
-    assert [
-        (entry.copy, entry.condition, entry.slots) for entry in first.entries + second.entries
-    ] == [(C1, Condition.FREEING, 2), (C2, Condition.RESERVED, 2), (C3, Condition.RESERVED, 0)]
-    assert (first.snapshot, first.part, first.parts) == (second.snapshot, 0, 2)
-    assert first.number == 4
-    assert world.items_reported_to_directory() == [CopyFailed(C3, Reason.NO_SPACE)]
-    world.expect_no_change(orders.HeartbeatSeen(0, 1, 1, inventory=False))
-    world.expect_no_change(orders.HeartbeatSeen(0, 1, 9, inventory=True))
-    world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, inventory=True))
-
-
-def test_node_describes_requested_copies_up_to_message_size_limit(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world = NodeHarness()
-    world.register()
-    for copy, name in (C1, "a"), (C2, "b"), (C3, "c"):
-        world.put(copy, name)
-    world.send_order(orders.Identify((C1, C3)))
-    inventory = world.sent_messages(Inventory)[-1]
-    assert [entry.spec for entry in inventory.entries] == [make_spec("a"), None, make_spec("c")]
-    assert inventory.number == world.order_number, (
-        "the inventory must be taken after the Identify order"
-    )
-    monkeypatch.setattr(registration, "SPEC_CHARS_MAX", 1)
-    world.send_order(orders.Identify((C1, C3)))
-    assert [entry.spec for entry in world.sent_messages(Inventory)[-1].entries] == [
-        make_spec("a"),
-        None,
-        None,
-    ]
-
-
-def test_heartbeats_repeat_node_report_until_acknowledged() -> None:
-    world = NodeHarness(make_config(unheard_max=2))
-    world.register()
-    world.put(C1, "a")
-    sealed = Sealed(C1, manifest_of("a"))
-    for _ in range(2):
-        world.tick(1_000)
-        assert world.sent_messages(Heartbeat)[-1].facts == (sealed,)
-    world.expect_no_change(orders.HeartbeatSeen(0, 1, 1, False))
-    world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, False, (sealed,)))
-    world.send_order(orders.Free(C1))
-    world.complete_all_io()
-    # A late acknowledgment of the `Sealed` fact does not cover the newer `Freed` fact.
-    world.step(orders.HeartbeatSeen(0, 1, 1, False, (sealed,)))
-    world.tick(1_000)
-    assert world.sent_messages(Heartbeat)[-1].facts == (Freed(C1),)
-    world.step(orders.HeartbeatSeen(0, 1, 1, False, (Freed(C1),)))
-    world.tick(1_000)
-    assert world.sent_messages(Heartbeat)[-1].facts == ()
-    for copy in (C1, C2, C3):
-        world.send_order(orders.Free(copy))
-    world.tick(1_000)
-    assert world.sent_messages(Heartbeat)[-1].facts == (Freed(C2), Freed(C3)), (
-        "the oldest fact must be left to the next inventory"
-    )
-
-
-def test_node_lists_its_copies_in_pages() -> None:
-    world = NodeHarness(make_config(inventory_part=2))
-    world.register()
-    for copy in (C3, C1, C2):
-        world.reserve(copy, str(copy))
-    world.step(requests.ListCopies(READER, "page", NO_COPY))
-    world.step(requests.ListCopies(READER, "page", C2, 1))
-    first, second = world.sent_responses(requests.CopiesListed)
-    assert ([entry.copy for entry in first.entries], first.more) == ([C1, C2], True)
-    assert ([entry.copy for entry in second.entries], second.more) == ([C3], False)
-    world.expect_refusal(requests.ListCopies(READER, "page", NO_COPY, 0), "BadRequest")
-
-
 def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     world = NodeHarness()
     world.register()
@@ -202,148 +108,6 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     world.send_order(orders.Free(C1))
     world.complete_all_io()
     assert world.items_reported_to_directory() == [Freed(C1)]
-
-
-def test_restarted_node_keeps_recovered_copies() -> None:
-    old = NodeHarness()
-    old.register()
-    old.put(C1, "a", tier=Tier.SSD)
-    old.put(C2, "b")
-    world = NodeHarness(boot="b2")
-    world.bytes = {key: data for key, data in old.bytes.items() if key[0] is Tier.SSD}
-    found = events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.SSD)
-    world.step(found)
-    world.expect_no_change(found)
-    world.incarnation = 2
-    world.register()
-    assert [entry.copy for entry in world.sent_messages(Inventory)[-1].entries] == [C1]
-    assert world.read(C1).data == old.read(C1).data
-    world.expect_refusal(make_read(C2), "StaleCopy")
-    world.expect_no_change(events.InstanceFound(C3, make_spec("c"), manifest_of("c"), Tier.SSD))
-
-
-def test_first_read_detects_corrupt_recovered_copy() -> None:
-    world = NodeHarness()
-    world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.SSD))
-    world.register()
-    world.step_and_complete_io(make_read(C1, 0))
-    assert world.replies[-1][1].refusal.reason == "Corrupt"
-    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
-
-
-def make_header_scan_event(copy: CopyId, name: str) -> events.InstanceFound:
-    """Return the event of a recovery scan that has read only the file's header."""
-    return events.InstanceFound(copy, make_spec(name), manifest_of(name), Tier.SSD, compared=False)
-
-
-def make_restarted_node() -> NodeHarness:
-    """Return a restarted node whose disk has C1, C2 and C3, none of them scanned yet."""
-    old = NodeHarness()
-    old.register()
-    for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
-        old.put(copy, name, tier=Tier.SSD)
-    world = NodeHarness(make_config(promote=False), boot="b2")
-    world.bytes = {key: data for key, data in old.bytes.items() if key[0] is Tier.SSD}
-    world.incarnation = 2
-    return world
-
-
-def test_recovered_copies_are_scrubbed_one_at_a_time() -> None:
-    world = make_restarted_node()
-    for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
-        world.step(make_header_scan_event(copy, name))
-    world.register()
-    assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C1]
-    world.tick(100)
-    assert len(world.pending_operations(LoadBlocks)) == 1, "only one copy may be scrubbed at a time"
-    world.complete_all_io()
-    assert world.read(C2).data, "a copy must be readable before its scrub; the read verifies it"
-    world.tick(100)
-    assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C3]
-    world.complete_all_io()
-    world.tick(100)
-    assert world.pending_operations(LoadBlocks) == []
-    assert world.items_reported_to_directory() == []
-    assert [reply for _, reply in world.replies if isinstance(reply, requests.Blocks)] == [
-        world.replies[-1][1]
-    ]
-
-
-def test_large_recovered_copy_allows_partial_reads() -> None:
-    """The background check of the whole copy runs concurrently with the partial read."""
-    world = NodeHarness(make_config(tiers=(TierRoom(Tier.SSD, 4_096, slab=False),)))
-    spec = evolve(make_spec("a"), sizes=(1 << 20, 1 << 20))
-    large = Found(C1, spec, manifest_hash(spec.checksum, spec.sizes, (1, 2)), (1, 2))
-    world.step(large.event(Tier.SSD, compared=False))
-    world.register()
-    world.step(make_read(C1, 1))
-    assert [load.blocks for load in world.pending_operations(LoadBlocks)] == [(0, 1), (1,)]
-
-
-def test_scrub_finds_corruption_without_a_read() -> None:
-    world = NodeHarness()
-    world.step(make_header_scan_event(C1, "a"))
-    world.register()
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
-    assert world.replies == []
-
-
-def test_periodic_scrub_verifies_all_ssd_copies() -> None:
-    """Copies that were verified before are scrubbed too, because disks corrupt data over time."""
-    world = NodeHarness(make_config(promote=False))
-    world.register()
-    world.put(C1, "a", tier=Tier.SSD)
-    world.put(C2, "b")
-    world.tick(world.node.config.scrub_ms // 2)
-    assert world.pending_operations(LoadBlocks) == []
-    world.bytes[world.storage_keys(world.node.state.copies[C1].places[0].instance, 2)[0]] = (
-        b"rotten"
-    )
-    world.tick(world.node.config.scrub_ms)
-    assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C1], (
-        "copies in memory must not be scrubbed"
-    )
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == CopyLost(C1, Reason.CORRUPT)
-
-
-def test_unreadable_file_is_not_served_until_recovered() -> None:
-    world = make_restarted_node()
-    world.step(events.InstanceUnread(C1, Tier.SSD))
-    world.expect_no_change(events.InstanceUnread(C1, Tier.SSD))
-    world.register()
-    world.expect_no_change(events.InstanceUnread(C2, Tier.SSD))
-    entries = world.sent_messages(Inventory)[-1].entries
-    assert [(entry.copy, entry.condition) for entry in entries] == [(C1, Condition.RESERVED)]
-    world.expect_refusal(make_read(C1), "NotVerified")
-    world.step(make_header_scan_event(C1, "a"))
-    entries = world.sent_messages(Inventory)[-1].entries
-    assert [(entry.copy, entry.condition, entry.slots) for entry in entries] == [
-        (C1, Condition.VERIFIED, 2)
-    ]
-    assert world.read(C1).data
-
-
-def test_unreadable_file_can_be_freed() -> None:
-    world = make_restarted_node()
-    world.step(events.InstanceUnread(C1, Tier.SSD))
-    world.register()
-    world.send_order(orders.Free(C1))
-    world.expect_no_change(make_header_scan_event(C1, "a"))
-    world.complete_all_io()
-    assert world.items_reported_to_directory()[-1] == Freed(C1)
-    world.expect_no_change(make_header_scan_event(C1, "a"))
-
-
-def test_duplicate_of_recovered_copy_is_released() -> None:
-    world = NodeHarness(make_config(ssd=2))
-    world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.SSD))
-    world.step(events.InstanceFound(C1, make_spec("a"), manifest_of("a"), Tier.DRAM))
-    assert len(world.pending_operations(ReleaseInstance)) == 1
-    world.complete_all_io()
-    assert list(world.node.state.copies) == [C1]
-    assert len(world.node.state.copies[C1].places) == 1
 
 
 def test_node_registers_with_each_shard_separately() -> None:
@@ -386,3 +150,149 @@ def test_node_fences_itself_on_meeting_another_cluster() -> None:
     world.step(orders.OtherCluster(0, 1, N1, "b1", "c2"))
     assert world.node.state.fenced
     assert list_sent_cluster_ids(world) == []
+
+
+@pytest.mark.parametrize(
+    ("link", "event"),
+    [
+        ({}, REGISTERED),
+        ({}, evolve(REGISTERED, term=1, incarnation=4)),
+        ({}, evolve(REGISTERED, term=3, incarnation=2)),
+        *[
+            (NEW, evolve(event, **change))
+            for event in (REGISTERED, TAKEN, OTHER_CLUSTER)
+            for change in ({"shard": 1}, {"node": "n2"}, {"boot": "b2"})
+        ],
+        ({}, TAKEN),
+        ({**NEW, "over": 8}, TAKEN),
+        ({**NEW, "incarnation": 7}, TAKEN),
+        ({}, OTHER_CLUSTER),
+        ({**NEW, "cluster": "x"}, OTHER_CLUSTER),
+        ({}, SEEN),
+        *[
+            ({}, evolve(event, **change))
+            for event in (
+                evolve(SEEN, inventory=True),
+                orders.RegisterAgain(0, 2, 3),
+                orders.FencedOff(0, 2, 3, "b1"),
+            )
+            for change in ({"shard": 1}, {"incarnation": 2}, {"incarnation": 4}, {"term": 1})
+        ],
+        ({"registered": False}, orders.RegisterAgain(0, 2, 3)),
+        ({}, orders.FencedOff(0, 2, 2, "b2")),
+        ({"sending": SENDING}, evolve(SEEN, inventory=True)),
+        *[
+            ({}, orders.Order(*stamp, orders.Free(C1)))
+            for stamp in [(1, 2, 3, 6), (0, 1, 3, 6), (0, 2, 4, 6), (0, 2, 3, 5)]
+        ],
+        (NEW, orders.Order(0, 2, 0, 6, orders.Free(C1))),
+    ],
+)
+def test_outdated_or_misdirected_directory_message_is_ignored(link, event):
+    assert_ignored(make_linked(link), event)
+
+
+@pytest.mark.parametrize(
+    "event", [TAKEN, OTHER_CLUSTER, orders.FencedOff(0, 2, 3), orders.Free(C1)]
+)
+def test_fenced_node_ignores_its_directory(event):
+    ctx = make_linked({"registered": False})
+    ctx.state.fenced = True
+    assert_ignored(ctx, event)
+
+
+@pytest.mark.parametrize(
+    ("registered", "term", "incarnation", "number"),
+    [(False, 2, 3, 5), (True, 3, 3, 0), (True, 2, 4, 0)],
+)
+def test_registration_starts_heartbeats_and_an_inventory(registered, term, incarnation, number):
+    ctx = make_linked({"registered": registered, "register_tries": 4}, heartbeat_ms=70)
+    stamp = {"term": term, "incarnation": incarnation}
+    fields = {"registered": True, "register_tries": 0, "heartbeat_at": NOW + 70, "number": number}
+    check_link_change(ctx, evolve(REGISTERED, **stamp), [], **stamp, **fields)
+    assert ctx.inventories_due == {0: None}
+
+
+def test_first_name_conflict_asks_to_replace_the_holder():
+    request = Send(DIRECTORY, evolve(REGISTER, over=7))
+    check_link_change(make_linked(NEW), TAKEN, [request], over=7, holder_alive_ms=80, **RETRYING)
+
+
+@pytest.mark.parametrize("alive_ms", [0, 51])
+def test_repeated_name_conflict_waits_for_the_holders_lease(alive_ms):
+    ctx = make_linked({**NEW, "over": 7, "holder_alive_ms": alive_ms})
+    check_link_change(ctx, TAKEN, [], register_at=NOW + 9 + 200, register_tries=0)
+
+
+@pytest.mark.parametrize(
+    ("link", "is_fenced"),
+    [
+        ({"incarnation": 6}, True),
+        ({"over": 7, "holder_alive_ms": 50}, True),
+        ({"over": 7, "holder_alive_ms": 1}, True),
+        ({"over": 6, "holder_alive_ms": 50}, False),
+    ],
+)
+def test_replaced_node_or_one_with_a_live_namesake_is_fenced(link, is_fenced):
+    ctx = make_linked({**NEW, **link})
+    handle(ctx, TAKEN)
+    assert ctx.state.fenced is is_fenced
+
+
+def test_cluster_id_is_adopted_unless_a_shard_has_another():
+    ctx = make_linked(NEW, directories=TWO_SHARDS, host="h")
+    change_link(ctx, 1, cluster="x")
+    request = Send(DIRECTORY, evolve(REGISTER, cluster="x", host="h"))
+    check_link_change(ctx, OTHER_CLUSTER, [request], cluster="x", **RETRYING)
+    assert (handle(ctx, evolve(OTHER_CLUSTER, cluster="y")), ctx.state.fenced) == ([], True)
+
+
+@pytest.mark.parametrize("event", [orders.RegisterAgain(0, 2, 3), orders.FencedOff(0, 3, 3, "b1")])
+def test_node_registers_again_at_once_with_the_initial_delay(event):
+    ctx = make_linked({"register_tries": 4})
+    check_link_change(ctx, event, [Send(DIRECTORY, REGISTER)], **RETRYING)
+
+
+@pytest.mark.parametrize(
+    ("tries", "limit", "delay"), [(2, 99, 12), (2, 11, 11), (25, 2**40, 3 * 2**20)]
+)
+def test_registration_delay_doubles_up_to_its_limit(tries, limit, delay):
+    link = {**NEW, "register_tries": tries, "register_at": NOW}
+    ctx = make_linked(link, register_ms=3, register_ms_max=limit)
+    registration.run_directory_link_timers(ctx)
+    link = ctx.state.links[0]
+    assert (link.register_at, link.register_tries) == (NOW + delay, tries + 1)
+
+
+@pytest.mark.parametrize(
+    ("event", "number"),
+    [(evolve(SEEN, term=3), 0), (orders.Order(0, 3, 3, 1, orders.Scan("other")), 1)],
+)
+def test_new_term_restarts_order_numbers_and_the_inventory(event, number):
+    ctx = make_linked({"sending": SENDING})
+    check_link_change(ctx, event, [], term=3, number=number)
+    assert ctx.inventories_due == {0: None}
+
+
+@pytest.mark.parametrize("sending", [None, SENDING])
+@pytest.mark.parametrize("is_due", [False, True])
+def test_link_timers_of_every_shard_fire_at_their_time(is_due, sending):
+    at = NOW if is_due else NOW + 1
+    ctx = make_linked(
+        {**NEW, "register_at": at, "heartbeat_at": 0, "inventory_at": 0}, directories=TWO_SHARDS
+    )
+    change_link(ctx, 1, heartbeat_at=at, inventory_at=at, sending=sending)
+    ctx.state.shortfall[SSD] = 1
+    registration.run_directory_link_timers(ctx)
+    sent = [(send.target, type(send.message)) for send in take_outputs(ctx)]
+    assert sent == list(zip(TWO_SHARDS, (Register, Heartbeat), strict=True)) * is_due
+    assert ctx.inventories_due == ({1: sending} if is_due else {})
+    assert ctx.state.shortfall == ({} if is_due and not sending else {SSD: 1})
+
+
+def test_new_node_has_no_stamp_and_registers_on_its_first_tick():
+    node = Node(make_config(), "b1")
+    (reply,) = node.step(NodeStat(READER, "t"), 0).reply
+    assert reply.message == NodeStatus("n1", "t", "b1", 0, 0, 0, EMPTY, 0, (), ())
+    ready = node.step(events.Tick(), 0)
+    assert (ready.send, ready.alarm) == ((Send(DIRECTORY, REGISTER),), 200)

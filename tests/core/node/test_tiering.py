@@ -8,19 +8,36 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import events, orders, reports, requests
-from pinfold.core.effects import (
-    CloneInstance,
-    Instance,
-    LoadBlocks,
-    Ready,
-    ReleaseInstance,
-    StoreBlocks,
-)
-from pinfold.core.ids import CopyId, NodeName, Reason, Tier
-from pinfold.core.node.state import Stage, TierRoom
-from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
-from pinfold.core.reports import CopyLost, Freed, Heartbeat, TierChanged
+from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance
+from pinfold.core.errors import InvariantViolation
+from pinfold.core.ids import SLOT_BYTES, Reason, Tier
+from pinfold.core.node import tiering
+from pinfold.core.node.state import LocalMove, OpKind, StorageOp, TierRoom
+from pinfold.core.reports import CopyLost, Freed, TierChanged
 from pinfold.verify.promises.node_step import NodeStep
+from tests.support.bare_node import (
+    C1,
+    C2,
+    C3,
+    C4,
+    C5,
+    DRAM,
+    HBM,
+    MANIFEST,
+    NOW,
+    RELEASING,
+    SPEC,
+    SSD,
+    VERIFIED,
+    add_copy,
+    add_reservation,
+    assert_ignored,
+    fail_op,
+    get_stages,
+    handle,
+    make_context,
+    make_instance,
+)
 from tests.support.node_harness import (
     READER,
     NodeHarness,
@@ -28,104 +45,15 @@ from tests.support.node_harness import (
     make_config,
     make_copy_id,
     make_read,
-    make_spec,
-    make_write,
-    manifest_of,
 )
-
-C1, C2, C3, C4 = (make_copy_id(number) for number in range(1, 5))
-
-
-def make_node_under_pressure(**config) -> NodeHarness:
-    """Return a node with four copies of two blocks each in eight DRAM slots.
-
-    Usage exceeds the high watermark of six slots, so a demotion is pending.
-    """
-    world = NodeHarness(make_config(**config))
-    world.register()
-    for number in range(1, 5):
-        world.put(make_copy_id(number), str(number))
-    return world
-
-
-def list_tiers_of_copy(world: NodeHarness, copy: object) -> list[Tier]:
-    return [place.instance.tier for place in world.node.state.copies[copy].places]  # type: ignore[index]
-
-
-def test_coldest_copies_are_demoted_to_low_watermark() -> None:
-    world = make_node_under_pressure()
-    assert world.oldest_operation(CloneInstance).source.copy == C1
-    assert len(world.operations) == 2
-    world.complete_all_io()
-    assert [list_tiers_of_copy(world, copy) for copy in (C1, C2, C3, C4)] == [[Tier.SSD]] * 2 + [
-        [Tier.DRAM]
-    ] * 2
-    assert [
-        fact for fact in world.items_reported_to_directory() if isinstance(fact, TierChanged)
-    ] == [
-        TierChanged(C1, Tier.SSD),
-        TierChanged(C2, Tier.SSD),
-    ]
-    response = world.read(C1)
-    assert (response.tier, response.data[0]) == (Tier.SSD, block_content("1", 0))
-
-
-def test_demotions_wait_until_the_disk_is_writable() -> None:
-    world = NodeHarness()
-    world.register()
-    world.step(events.WritabilityChanged(Tier.SSD, is_writable=False))
-    for number in range(1, 5):
-        world.put(make_copy_id(number), str(number))
-    assert not world.pending_operations(CloneInstance)
-    world.step(events.WritabilityChanged(Tier.SSD, is_writable=True))
-    world.step(events.Tick())
-    world.complete_all_io()
-    assert list_tiers_of_copy(world, C1) == [Tier.SSD]
-
-
-def test_recently_read_copy_is_not_demoted() -> None:
-    world = NodeHarness()
-    world.register()
-    for number in range(1, 4):
-        world.put(make_copy_id(number), str(number))
-    world.read(C1)
-    world.put(C4, "4")
-    assert world.oldest_operation(CloneInstance).source.copy == C2
-
-
-def test_guarded_copy_is_not_demoted() -> None:
-    world = NodeHarness()
-    world.register()
-    for number in range(1, 4):
-        world.put(make_copy_id(number), str(number))
-    world.step(requests.Acquire(READER, "g", "process:1/1", C1))
-    world.put(C4, "4")
-    assert world.oldest_operation(CloneInstance).source.copy == C2
-
-
-def test_demotion_keeps_dram_data_until_read_ends() -> None:
-    world = make_node_under_pressure()
-    clone = world.oldest_operation(CloneInstance)
-    world.step(make_read(C1))
-    load = world.oldest_operation(LoadBlocks)
-    assert load.instance.tier is Tier.DRAM
-    world.complete_io(clone)
-    assert list_tiers_of_copy(world, C1) == [Tier.DRAM, Tier.SSD]
-    assert not world.pending_operations(ReleaseInstance)
-    world.step(make_read(C1, token="second"))
-    # Reads and guards that start after the demotion use the new instance on SSD.
-    assert world.pending_operations(LoadBlocks)[-1].instance.tier is Tier.SSD
-    world.step(requests.Acquire(READER, "g", "process:1/1", C1))
-    guard = world.sent_responses(requests.Guarded)[-1]
-    assert guard.tier is Tier.SSD
-    world.step(requests.Let(READER, "let", guard.guard))
-    world.complete_io(load)
-    world.complete_io(world.oldest_operation(ReleaseInstance))
-    assert list_tiers_of_copy(world, C1) == [Tier.SSD]
-    world.complete_all_io()
-    assert [response.data for response in world.sent_responses(requests.Blocks)] == [
-        (block_content("1", 0), block_content("1", 1))
-    ] * 2
+from tests.support.node_tiers import (
+    PROMOTED,
+    THREE_TIERS,
+    list_tiers_of_copy,
+    lock_in_tier,
+    make_node_under_pressure,
+    start_move,
+)
 
 
 def test_read_that_fails_in_old_tier_is_retried_in_new_tier() -> None:
@@ -188,18 +116,6 @@ def test_tier_move_of_corrupt_source_reports_copy_lost() -> None:
     assert C1 not in world.node.state.copies
 
 
-def test_read_promotes_copy_when_dram_has_space() -> None:
-    world = make_node_under_pressure()
-    world.complete_all_io()
-    world.send_order(orders.Free(C4))
-    world.complete_all_io()
-    world.read(C1)
-    clone = world.oldest_operation(CloneInstance)
-    assert (clone.source.tier, clone.target.tier) == (Tier.SSD, Tier.DRAM)
-    world.complete_all_io()
-    assert world.read(C1).tier is Tier.DRAM
-
-
 @pytest.mark.parametrize(
     "limit", [{"local_moves_max": 1}, {"local_moves_bytes": 8_192}, {"local_moves_bytes": 1}]
 )
@@ -208,34 +124,6 @@ def test_tier_moves_in_flight_are_bounded(limit):
     assert len(world.operations) == 1
     world.complete_all_io()
     assert world.used_slots(Tier.DRAM) == 4
-
-
-@pytest.mark.parametrize("high", [98, 100])
-def test_hot_copies_are_promoted_on_a_full_node(high):
-    world = NodeHarness(
-        make_config(
-            tiers=(TierRoom(Tier.DRAM, 32, high_percent=high), TierRoom(Tier.SSD, 64, slab=False))
-        )
-    )
-    world.register()
-    copies = [make_copy_id(number + 1) for number in range(world.node.config.capacity // 2)]
-    for copy in copies:
-        world.reserve(copy, "g")
-        world.step(evolve(make_write(copy, "g"), manifest=manifest_of("g")))
-        world.complete_all_io()
-    assert {world.read(copy).tier for copy in copies[:12]} == {Tier.SSD}
-    world.complete_all_io()
-    for copy in copies[:12]:  # the second read makes them hot
-        world.read(copy)
-    world.complete_all_io()
-    assert {world.read(copy).tier for copy in copies[:12]} == {Tier.DRAM}
-
-
-def test_fetch_by_another_node_does_not_promote():
-    world = make_node_under_pressure()
-    world.complete_all_io()
-    world.step_and_complete_io(evolve(make_read(C1), patient=True))
-    assert not world.operations
 
 
 def test_file_headers_count_toward_the_tier_limit():
@@ -266,239 +154,6 @@ def test_dram_reserved_for_tenant_never_stores_other_tenants_groups(
     assert list_tiers_of_copy(world, C1) == there
 
 
-def make_node_with_copies_in_dram_and_ssd(*copies: CopyId, ssd: int = 8) -> NodeHarness:
-    """Return a node on which a read has promoted each copy from SSD to DRAM, leaving a spare."""
-    world = NodeHarness(make_config(ssd=ssd))
-    world.register()
-    for copy in copies:
-        world.put(copy, str(copy.revision), tier=Tier.SSD)
-        world.read(copy)
-        world.complete_all_io()
-    return world
-
-
-def get_copy_status_by_tier(world: NodeHarness, copy: CopyId) -> dict[Tier, Stage]:
-    return {place.instance.tier: place.stage for place in world.node.state.copies[copy].places}
-
-
-WITH_SPARE = {Tier.SSD: Stage.SPARE, Tier.DRAM: Stage.VERIFIED}
-
-
-def test_copy_promoted_to_dram_survives_crash_on_ssd() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    assert get_copy_status_by_tier(world, C1) == WITH_SPARE
-    assert world.read(C1).tier is Tier.DRAM
-    # The spare file on SSD does not count as used space.
-    assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (2, 0)
-    restarted = NodeHarness(boot="b2")
-    restarted.bytes = {key: data for key, data in world.bytes.items() if key[0] is Tier.SSD}
-    restarted.step(events.InstanceFound(C1, make_spec("1"), manifest_of("1"), Tier.SSD))
-    restarted.register()
-    assert restarted.read(C1).data[0] == block_content("1", 0)
-
-
-def test_oldest_spare_ssd_file_is_released_when_space_is_needed() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1, C2, ssd=6)
-    world.reserve(C3, "3", tier=Tier.SSD)
-    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2)] == [
-        WITH_SPARE,
-        WITH_SPARE,
-    ]
-    world.reserve(C4, "4", tier=Tier.SSD)
-    # The new copy is placed as if the spares did not exist.
-    assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD
-    assert [operation.instance for operation in world.pending_operations(ReleaseInstance)] == [
-        Instance(C1, Tier.SSD)
-    ]
-    world.complete_all_io()
-    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2)] == [
-        {Tier.DRAM: Stage.VERIFIED},
-        WITH_SPARE,
-    ]
-
-
-def test_spare_ssd_file_is_released_when_disk_is_full() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    world.reserve(C2, "2", tier=Tier.SSD)
-    world.step(make_write(C2, "2"))
-    world.fail_io(world.oldest_operation(StoreBlocks), Reason.NO_SPACE)
-    world.complete_all_io()
-    assert get_copy_status_by_tier(world, C1) == {Tier.DRAM: Stage.VERIFIED}
-
-
-def test_demotion_reuses_spare_ssd_file_without_writing() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    for number in range(2, 5):
-        world.put(make_copy_id(number), str(number))
-    assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [C2]
-    world.complete_all_io()
-    assert get_copy_status_by_tier(world, C1) == {Tier.SSD: Stage.VERIFIED}
-    assert TierChanged(C1, Tier.SSD) in world.items_reported_to_directory()
-    assert world.used_slots(Tier.SSD) == 4  # the next copy was demoted as usual
-
-
-def test_spare_ssd_file_replaces_corrupt_dram_data() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    world.corrupt_blocks(
-        next(
-            place.instance
-            for place in world.node.state.copies[C1].places
-            if place.stage is Stage.VERIFIED
-        )
-    )
-    world.step(make_read(C1))
-    world.complete_io(world.oldest_operation(LoadBlocks))
-    world.complete_io(world.oldest_operation(LoadBlocks))
-    response = world.sent_responses(requests.Blocks)[-1]
-    assert (response.tier, response.data[0]) == (Tier.SSD, block_content("1", 0))
-    assert not [fact for fact in world.items_reported_to_directory() if isinstance(fact, CopyLost)]
-
-
-def test_spare_ssd_file_is_freed_with_its_copy() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    world.send_order(orders.Free(C1))
-    assert len(world.pending_operations(ReleaseInstance)) == 2
-    world.complete_all_io()
-    assert Freed(C1) in world.items_reported_to_directory()
-    assert not world.bytes
-
-
-def make_node_with_dram_copies(ssd: int) -> NodeHarness:
-    """Return a node with C2, C3 and C1 in DRAM, in order from coldest to hottest."""
-    world = NodeHarness(make_config(ssd=ssd))
-    world.register()
-    for number in range(1, 4):
-        world.put(make_copy_id(number), str(number))
-    world.read(C1)
-    return world
-
-
-def test_shutdown_flushes_hottest_copies_that_fit() -> None:
-    world = make_node_with_dram_copies(ssd=5)
-    assert list_memory_only_copies(world.node.state) == [C2, C3, C1]
-    world.step(events.EndAsked())
-    # The SSD has no space for C2.
-    assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [
-        C1,
-        C3,
-    ]
-    assert world.read(C1).tier is Tier.DRAM  # the node serves reads during the flush
-    assert not is_flush_complete(world.node.state)
-    world.complete_all_io()
-    assert not is_flush_complete(world.node.state)
-    refusal = world.node.state.eviction_request[0], 0, 0
-    world.step(orders.HeartbeatSeen(0, 1, 1, False, evicted=refusal))
-    assert is_flush_complete(world.node.state)
-    assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2, C3)] == [
-        WITH_SPARE,
-        {Tier.DRAM: Stage.VERIFIED},
-        WITH_SPARE,
-    ]
-    assert list_memory_only_copies(world.node.state) == [C2]
-    world.expect_no_change(events.EndAsked())
-
-
-def list_requested_slots(ready: Ready) -> list[int]:
-    return [send.message.evict[1] for send in ready.send if type(send.message) is Heartbeat]
-
-
-def test_flush_repeats_its_eviction_request_for_five_seconds() -> None:
-    world = make_node_with_dram_copies(ssd=5)
-    world.step(events.EndAsked())
-    world.complete_all_io()
-    world.step(orders.HeartbeatSeen(0, 1, 1, False))  # as from an older directory
-    assert list_requested_slots(world.node.step(events.Tick(), world.now + 4_000)) == [1]
-    assert not is_flush_complete(world.node.state)
-    world.node.step(events.Tick(), world.now + 5_000)
-    assert is_flush_complete(world.node.state)
-
-
-@pytest.mark.parametrize(("ahead", "requested"), [(2, []), (3, [2]), (99, [4])])
-def test_evictions_stay_close_to_the_flush(
-    monkeypatch: pytest.MonkeyPatch, ahead: int, requested: list[int]
-) -> None:
-    monkeypatch.setattr("pinfold.core.node.tiering.FLUSH_AHEAD_SLOTS", ahead)
-    world = make_node_with_dram_copies(ssd=2)
-    assert list_requested_slots(world.node.step(events.EndAsked(), world.now)) == requested
-
-
-def test_shutdown_flush_uses_space_freed_meanwhile() -> None:
-    world = make_node_with_dram_copies(ssd=5)
-    world.step(events.EndAsked())
-    world.send_order(orders.Free(C3))
-    world.complete_all_io()
-    assert is_flush_complete(world.node.state)
-    assert list_memory_only_copies(world.node.state) == []
-
-
-def test_shutdown_flush_includes_newly_sealed_copies() -> None:
-    world = make_node_with_dram_copies(ssd=8)
-    world.step(events.EndAsked())
-    world.put(C4, "4")
-    world.complete_all_io()
-    assert list_memory_only_copies(world.node.state) == []
-
-
-def test_shutdown_flushes_copy_that_is_moving_between_memory_tiers() -> None:
-    tiers = (
-        TierRoom(Tier.HBM, 2, high_percent=50, low_percent=25),
-        TierRoom(Tier.DRAM, 8),
-        TierRoom(Tier.SSD, 8, slab=False),
-    )
-    world = NodeHarness(make_config(tiers=tiers))
-    world.register()
-    world.put(C1, "1", tier=Tier.HBM)
-    assert list_tiers_of_copy(world, C1) == [Tier.HBM, Tier.DRAM]
-    world.step(events.EndAsked())
-    world.complete_all_io()
-    assert is_flush_complete(world.node.state)
-    assert list_memory_only_copies(world.node.state) == []
-
-
-def test_move_that_waits_for_a_reader_does_not_end_the_flush() -> None:
-    world = make_node_under_pressure(jobs_max=1, local_moves_max=1)
-    world.step(requests.Acquire(READER, "g", "process:1/1", C1))
-    world.complete_all_io()
-    assert list(world.node.state.moves) == [C1]
-    world.step(events.EndAsked())
-    world.complete_all_io()
-    assert is_flush_complete(world.node.state)
-    assert list_memory_only_copies(world.node.state) == []
-
-
-def test_copy_locked_in_dram_is_still_flushed_at_shutdown() -> None:
-    world = make_node_with_dram_copies(ssd=8)
-    world.step(requests.Acquire(READER, "g", "process:1/1", C1, stay=True))
-    world.step(events.EndAsked())
-    world.complete_all_io()
-    assert get_copy_status_by_tier(world, C1) == WITH_SPARE
-
-
-def test_shutdown_flush_skips_copies_already_on_ssd() -> None:
-    world = make_node_with_copies_in_dram_and_ssd(C1)
-    world.step(events.EndAsked())
-    assert not world.operations
-    assert is_flush_complete(world.node.state)
-
-
-def test_failed_flush_write_affects_only_its_copy() -> None:
-    world = make_node_with_dram_copies(ssd=8)
-    world.step(events.EndAsked())
-    world.fail_io(world.oldest_operation(CloneInstance))
-    world.complete_all_io()
-    assert is_flush_complete(world.node.state)
-    assert list_memory_only_copies(world.node.state) == [C1]
-
-
-def test_promotion_can_be_disabled() -> None:
-    tier_configs = (TierRoom(Tier.DRAM, 8), TierRoom(Tier.SSD, 8, slab=False))
-    world = NodeHarness(make_config(tiers=tier_configs, promote=False))
-    world.register()
-    world.put(C1, "1", tier=Tier.SSD)
-    world.read(C1)
-    assert not world.operations
-
-
 def test_slots_count_as_used_until_failed_release_is_retried() -> None:
     world = make_node_under_pressure()
     world.complete_io(world.oldest_operation(CloneInstance))
@@ -508,55 +163,6 @@ def test_slots_count_as_used_until_failed_release_is_retried() -> None:
     world.tick(200)
     world.complete_all_io()
     assert world.used_slots(Tier.DRAM) == 4
-
-
-@pytest.mark.parametrize("guards", [1, 2])
-@pytest.mark.parametrize(
-    ("owner", "ending"),
-    [
-        ("process:1/1", events.ProcessExited("process:1/1")),
-        ("peer:n2/5", events.RegistrationWithdrawn("peer:n2/5")),
-        ("peer:n2/5", orders.PeerGone(0, 1, NodeName("n2"), 5)),
-    ],
-)
-def test_demotion_starts_when_blocking_guards_end(guards: int, owner: str, ending: object) -> None:
-    world = NodeHarness()
-    world.register()
-    for number in range(1, 4):
-        world.put(make_copy_id(number), str(number))
-        for index in range(guards):
-            world.step(requests.Acquire(READER, f"{number}/{index}", owner, make_copy_id(number)))
-    world.reserve(C4, "4")
-    assert not world.operations
-    assert world.step(ending).transfer
-    assert world.sent_messages(reports.Report)
-
-
-def test_full_tier_demotes_older_copy_to_fit_new_one() -> None:
-    """Two groups of this size leave no space for a third, yet stay within the high watermark.
-
-    Unless a new copy triggers a demotion, all further groups would bypass DRAM forever.
-    """
-    world = NodeHarness(make_config(dram=8, ssd=32))
-    world.register()
-    for number in (1, 2):
-        world.put(make_copy_id(number), str(number), 3)
-    assert world.used_slots(Tier.DRAM) == 6
-    world.reserve(C3, "3", 3)
-    world.complete_all_io()
-    assert list_tiers_of_copy(world, C3) == [Tier.DRAM]
-
-
-def test_prefetch_uses_at_most_half_of_dram():
-    world = NodeHarness()
-    world.register()
-    for copy in (C1, C2, C3, C4):
-        world.put(copy, "g", tier=Tier.SSD)
-    world.step(orders.Prefetch(0, (make_copy_id(9), C1, C2, C3, C4)))
-    assert [operation.source.copy for operation in world.pending_operations(CloneInstance)] == [
-        C1,
-        C2,
-    ]
 
 
 def test_removed_tier_loses_its_copies_and_gets_no_new_ones():
@@ -583,3 +189,176 @@ def test_rules_see_a_failed_move_that_starts_again_in_the_same_step() -> None:
     assert world.node.state.moves == before.moves
     step = NodeStep(before, world.node, released, ready, world.now)
     assert [move.copy for move in step.started_moves] == [C1]
+
+
+@pytest.mark.parametrize(
+    ("config", "state", "expected"),
+    [
+        ({}, {"move_retry_at": NOW}, True),
+        ({}, {"move_retry_at": NOW + 1}, False),
+        ({}, {"fenced": True}, False),
+        ({}, {"flush_queue": []}, False),
+        ({"local_moves_max": 3}, {}, True),
+        ({"local_moves_max": 2}, {}, False),
+        ({"local_moves_bytes": 5 * SLOT_BYTES + 1}, {}, True),
+        ({"local_moves_bytes": 5 * SLOT_BYTES}, {}, False),
+    ],
+)
+def test_move_starts_only_within_all_limits(config, state, expected):
+    ctx = make_context(**config)
+    moves = {C1: LocalMove(C1, DRAM, SSD, slots=2), C2: LocalMove(C2, SSD, DRAM, slots=3)}
+    ctx.state = evolve(ctx.state, moves=moves, **state)
+    assert tiering._can_start_move(ctx) is expected
+
+
+def test_lost_tier_drops_promotions_and_is_reported_once():
+    ctx = make_context(tiers=THREE_TIERS)
+    add_copy(ctx, C1)
+    add_copy(ctx, C2, PROMOTED)
+    ctx.state.promotions[C3] = (DRAM, 2)
+    assert handle(ctx, events.TierWithdrawn(DRAM))[:2] == [
+        CopyLost(C1, Reason.LOST),
+        TierChanged(C2, SSD),
+    ]
+    assert (ctx.state.promotions, ctx.heartbeat_due) == ({}, True)
+    handle(ctx, events.TierWithdrawn(HBM))
+    assert ctx.state.lost_tiers == (DRAM, HBM)
+    assert_ignored(ctx, events.TierWithdrawn(DRAM))
+    assert_ignored(make_context(), events.TierWithdrawn(HBM))
+
+
+def test_move_guards_both_instances_and_first_releases_a_displaced_spare():
+    ctx = make_context(ssd=3)
+    copy = add_copy(ctx, C1)
+    add_copy(ctx, C2, PROMOTED)
+    assert start_move(ctx, copy, SSD) == [
+        ReleaseInstance(1, Instance(C2, SSD)),
+        CloneInstance(2, make_instance(C1), Instance(C1, SSD), SPEC, MANIFEST),
+    ]
+    assert ctx.state.ops[2] == StorageOp(2, OpKind.CLONE, C1, SSD, NOW, ((C1, DRAM), (C1, SSD)))
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "flushing", "stages", "switched"),
+    [
+        (DRAM, SSD, False, {DRAM: RELEASING, SSD: VERIFIED}, True),
+        (DRAM, HBM, False, {DRAM: RELEASING, HBM: VERIFIED}, True),
+        (SSD, DRAM, False, PROMOTED, True),
+        (SSD, DRAM, True, PROMOTED, True),
+        (DRAM, SSD, True, PROMOTED, False),
+    ],
+)
+def test_completed_move_keeps_a_file_as_a_spare(source, target, flushing, stages, switched):
+    ctx = make_context(tiers=THREE_TIERS)
+    start_move(ctx, add_copy(ctx, C1, source), target)
+    ctx.state.flush_queue = [] if flushing else None
+    outputs = handle(ctx, events.InstanceCloned(1, C1, MANIFEST))
+    released = [] if stages == PROMOTED else [ReleaseInstance(2, make_instance(C1))]
+    assert outputs == [TierChanged(C1, target)] * switched + released
+    assert (get_stages(ctx, C1), C1 in ctx.state.moves) == (stages, bool(released))
+
+
+@pytest.mark.parametrize("cause", ["manifest", "lock", "error"])
+def test_aborted_move_releases_its_target_and_delays_the_next(cause):
+    ctx = make_context(move_retry_ms=70)
+    start_move(ctx, add_copy(ctx, C1), SSD)
+    if cause == "lock":
+        lock_in_tier(ctx, C1, DRAM)
+    done = events.InstanceCloned(1, C1, b"other" if cause == "manifest" else MANIFEST)
+    outputs = fail_op(ctx, 1) if cause == "error" else handle(ctx, done)
+    assert outputs == [ReleaseInstance(2, Instance(C1, SSD))]
+    assert (get_stages(ctx, C1), ctx.state.move_retry_at) == (
+        {DRAM: VERIFIED, SSD: RELEASING},
+        NOW + 70,
+    )
+
+
+@pytest.mark.parametrize("reason", [Reason.LOST, Reason.CORRUPT])
+def test_move_that_finds_its_source_bad_loses_the_copy(reason):
+    ctx = make_context()
+    start_move(ctx, add_copy(ctx, C1), SSD)
+    assert fail_op(ctx, 1, reason)[0] == CopyLost(C1, reason)
+    assert get_stages(ctx, C1) == {DRAM: RELEASING, SSD: RELEASING}
+
+
+def test_failed_move_of_a_freed_copy_does_not_delay_the_next():
+    ctx = make_context()
+    start_move(ctx, add_copy(ctx, C1), SSD)
+    handle(ctx, orders.Free(C1))
+    assert (len(fail_op(ctx, 1)), ctx.state.move_retry_at) == (2, 0)
+
+
+@pytest.mark.parametrize("tier", [DRAM, SSD])
+def test_move_without_both_instances_violates_an_invariant(tier):
+    ctx = make_context()
+    add_copy(ctx, C1, tier)
+    ctx.state.moves[C1] = LocalMove(C1, DRAM, SSD)
+    op = StorageOp(1, OpKind.CLONE, C1, SSD, NOW)
+    with pytest.raises(InvariantViolation, match=r"^USE-1"):
+        tiering.on_local_move_done(ctx, op, events.InstanceCloned(1, C1, MANIFEST))
+
+
+@pytest.mark.parametrize(("known", "expected"), [({}, 68), ({SSD: 70}, 70), ({SSD: 60}, 68)])
+def test_full_device_lacks_the_slots_that_hold_no_data(known, expected):
+    """A file with its header (1 + 10), a spare (5) and a running write (16) are on the device."""
+    ctx = make_context(tiers=(TierRoom(DRAM, 50), TierRoom(SSD, 100, False, header_slots=10)))
+    add_copy(ctx, C1, SSD, 1)
+    add_copy(ctx, C2, PROMOTED, 5)
+    start_move(ctx, add_copy(ctx, C3, DRAM, 4), SSD)
+    ctx.begin_storage_op(OpKind.STORE, add_reservation(ctx, C4, SSD, blocks=16).id, SSD)
+    ctx.begin_storage_op(OpKind.CLONE, add_reservation(ctx, make_copy_id(8)).id, DRAM)
+    ctx.begin_storage_op(OpKind.CLONE, make_copy_id(9), SSD)
+    add_reservation(ctx, C5, SSD, blocks=8)
+    ctx.state.shortfall = dict(known)
+    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C5, SSD, NOW))
+    assert (ctx.state.shortfall, ctx.heartbeat_due) == ({SSD: expected}, known != {SSD: 70})
+
+
+def test_full_device_still_advertises_space_for_the_failed_group():
+    ctx = make_context(tiers=(TierRoom(SSD, 10, False),))
+    add_reservation(ctx, C1, SSD, blocks=3)
+    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C1, SSD, NOW))
+    assert ctx.state.shortfall == {SSD: 7}
+    ctx = make_context(tiers=ctx.config.tiers)  # the group is already gone
+    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
+    assert ctx.state.shortfall == {SSD: 10}
+
+
+@pytest.mark.parametrize(
+    ("short", "keep", "expected"),
+    [(9, 0, 9), (99, 0, 13), (99, 4, 7), (99, 9, 1), (99, 12, 0), (0, 0, 0)],
+)
+def test_shortfall_of_all_tiers_leaves_the_kept_capacity(short, keep, expected):
+    """An advertised slot stands for 16/12 configured ones, and DRAM already lacks 3."""
+    ctx = make_context()
+    ctx.state.shortfall = {DRAM: 3, SSD: 2}
+    tiering._set_tier_missing_slot_count(ctx, SSD, short, keep)
+    assert ctx.state.shortfall == ({DRAM: 3, SSD: expected} if expected else {DRAM: 3})
+    assert ctx.heartbeat_due
+
+
+def test_shortfall_of_a_single_slot_is_recorded():
+    ctx = make_context(tiers=(TierRoom(SSD, 1, False),))
+    tiering._set_tier_missing_slot_count(ctx, SSD, 0)
+    assert not ctx.heartbeat_due
+    tiering._set_tier_missing_slot_count(ctx, SSD, 1)
+    assert ctx.state.shortfall == {SSD: 1}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({SSD: 5}, {SSD: 3}), ({SSD: 2}, {SSD: 2}), ({}, {})]
+)
+def test_successful_write_limits_the_shortfall_to_the_unused_slots(before, after):
+    ctx = make_context()
+    add_copy(ctx, C1, SSD, 3)
+    add_copy(ctx, C2, PROMOTED)
+    ctx.state.shortfall = dict(before)
+    tiering.raise_capacity_after_write(ctx, StorageOp(1, OpKind.STORE, C1, SSD, NOW))
+    assert ctx.state.shortfall == after
+
+
+def test_device_that_fills_at_its_configured_size_lacks_nothing():
+    ctx = make_context()
+    add_copy(ctx, C1, SSD, 8)
+    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
+    assert (ctx.state.shortfall, ctx.heartbeat_due) == ({}, False)

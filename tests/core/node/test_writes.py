@@ -1,38 +1,61 @@
-"""A node's order fencing, space reservation and writes.
-
-Storage I/O completes only when a test completes it.
-"""
-
-from typing import Any
+"""A node's writes, seals and aborts."""
 
 import pytest
+from attrs import evolve
 
-from pinfold.core import orders, reports, requests
-from pinfold.core.effects import StoreBlocks, VerifyInstance
-from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, NodeName, Reason, Tier
-from pinfold.core.node import Node
-from pinfold.core.node.state import TierRoom
-from pinfold.core.reports import Condition, CopyFailed, Freed, Sealed
+from pinfold.core import events, orders, requests
+from pinfold.core.effects import LoadBlocks, ReleaseInstance, Reply, StoreBlocks, VerifyInstance
+from pinfold.core.ids import NodeName, Reason
+from pinfold.core.node import io
+from pinfold.core.node.state import PendingSeal
+from pinfold.core.reports import Condition, CopyFailed, Sealed
+from pinfold.core.requests import (
+    AbortWrite,
+    Acquire,
+    EndWrite,
+    Write,
+    WriteAborted,
+    WriteEnded,
+    Written,
+)
+from tests.support.bare_node import (
+    C1,
+    C2,
+    DRAM,
+    MANIFEST,
+    SPEC,
+    SUMS,
+    add_copy,
+    add_reservation,
+    assert_ignored,
+    assert_refused,
+    fail_op,
+    handle,
+    make_context,
+    make_refusal,
+    take_outputs,
+)
 from tests.support.node_harness import (
     READER,
+    STORE,
     WRITER,
     NodeHarness,
     block_content,
     checksums_of,
     iter_tier_instances_of_copy,
-    make_config,
-    make_copy_id,
-    make_fetch,
     make_read,
     make_write,
     manifest_of,
 )
+from tests.support.node_io import MEMORY, READ, make_end_write_request, make_readable
 
-C1 = make_copy_id(1)
-C2 = make_copy_id(2)
-C3 = make_copy_id(3)
-C9 = make_copy_id(9)
+WRITE = Write(WRITER, "w", C1, (0, 1), SUMS, (b"a", b"b"))
+LAST_WRITE = evolve(WRITE, manifest=MANIFEST)
+END = EndWrite(WRITER, "end", C1, MANIFEST)
+ABORT = AbortWrite(WRITER, "abort", C1)
+WRITE_GUARD = Acquire(WRITER, "g", "process:1", C1, write=True)
+WRITTEN = Reply(WRITER, Written("n1", "w", C1, (0, 1)))
+STORED = {"stored_mask": 3, "checksums": SUMS}
 
 
 @pytest.fixture(name="world")
@@ -40,10 +63,6 @@ def node_harness_fixture() -> NodeHarness:
     world = NodeHarness()
     world.register()
     return world
-
-
-def make_end_write_request(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
-    return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
 def test_copy_is_readable_only_after_sealing(world: NodeHarness) -> None:
@@ -58,110 +77,6 @@ def test_copy_is_readable_only_after_sealing(world: NodeHarness) -> None:
     ]
     assert world.read(C1).data == (block_content("a", 0), block_content("a", 1))
     assert world.read(C1, 1).checksums == checksums_of("a")[1:]
-
-
-@pytest.mark.parametrize(
-    ("term", "incarnation", "number"), [(1, 1, 1), (1, 1, 0), (0, 1, 9), (1, 0, 9), (1, 2, 9)]
-)
-def test_stale_or_foreign_order_is_dropped(
-    world: NodeHarness, term: int, incarnation: int, number: int
-) -> None:
-    world.reserve(C1, "a")
-    world.expect_no_change(orders.Order(0, term, incarnation, number, orders.Free(C1)))
-
-
-def test_order_before_registration_has_no_effect() -> None:
-    world = NodeHarness()
-    world.expect_no_change(orders.Order(0, 0, 0, 1, orders.Free(C1)))
-    world.expect_no_change(orders.Order(7, 1, 1, 1, orders.Free(C1)))
-
-
-def test_node_resets_order_numbers_and_sends_inventory_in_new_term(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.sent.clear()
-    world.step(orders.Order(0, 2, 1, 1, orders.Free(C3)))
-    inventory = world.sent_messages(reports.Inventory)[-1]
-    assert (inventory.term, inventory.number) == (2, 1)
-    assert [entry.copy for entry in inventory.entries] == [C1]
-    world.expect_no_change(orders.Order(0, 1, 1, 99, orders.Free(C1)))
-
-
-def test_repeated_reservation_uses_no_extra_slots(world: NodeHarness) -> None:
-    world.reserve(C1, "a")
-    world.reserve(C1, "a")
-    assert world.used_slots() == 2
-
-
-def test_group_is_never_split_across_tiers(world: NodeHarness) -> None:
-    for number, blocks in ((1, 4), (2, 3)):
-        world.reserve(make_copy_id(number), str(number), blocks)
-    world.reserve(C3, "c", 2)  # only one DRAM slot is left, and a group is never split
-    assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (7, 2)
-
-
-def test_reservation_without_space_fails_permanently(world: NodeHarness) -> None:
-    for number in range(1, 5):
-        world.reserve(make_copy_id(number), str(number), 4)
-    world.sent.clear()
-    world.reserve(C9, "late", 4)
-    assert world.items_reported_to_directory() == [CopyFailed(C9, Reason.NO_SPACE)]
-    world.send_order(orders.Free(C1))
-    world.complete_all_io()
-    world.reserve(C9, "late", 4)
-    assert world.items_reported_to_directory() == [
-        CopyFailed(C9, Reason.NO_SPACE),
-        Freed(C1),
-        CopyFailed(C9, Reason.NO_SPACE),
-    ]
-    world.send_order(orders.Free(C9))
-    assert C9 not in world.node.state.copies
-
-
-def test_write_to_copy_without_space_is_refused(world: NodeHarness) -> None:
-    """The directory grants the write before the node finds that it has no space."""
-    world.reserve(C9, "large", 5)
-    world.expect_refusal(make_write(C9, "large", range(5)), "StaleCopy", "not_failed")
-    world.expect_refusal(make_end_write_request("large", copy=C9), "StaleCopy", "not_failed")
-
-
-def test_inventory_distinguishes_unallocated_copy_from_unreadable_file() -> None:
-    """An inventory lists a copy that got no space under HBM, to distinguish it from an unreadable
-    SSD file.
-    """
-    world = NodeHarness(make_config(tiers=(TierRoom(Tier.SSD, 8, slab=False),)))
-    world.register()
-    world.reserve(C9, "large", 5)
-    (found,) = world.node.inventory()
-    assert (found.condition, found.slots, found.tier) == (Condition.RESERVED, 0, Tier.HBM)
-
-
-def test_group_above_size_limit_gets_no_space(world: NodeHarness) -> None:
-    world.reserve(C1, "a", 5)
-    assert world.items_reported_to_directory() == [CopyFailed(C1, Reason.NO_SPACE)]
-
-
-def test_reservations_within_capacity_always_fit() -> None:
-    """Groups of up to four slots all fit if their total is the node's declared capacity (CAP-1).
-
-    They fit even in the worst order, and during a move between tiers.
-    """
-    config = make_config(dram=8, ssd=8)
-    assert config.capacity == 16 - 4
-    for sizes in ((1, 1, 1, 3, 3, 3), (3, 3, 3, 3), (1, 4, 4, 3), (4, 4, 4), (2, 3, 3, 4)):
-        world = NodeHarness(config)
-        world.register()
-        for number, size in enumerate(sizes, 1):
-            world.reserve(make_copy_id(number), "g", size)
-            world.step_and_complete_io(make_write(make_copy_id(number), "g", range(size)))
-            world.step_and_complete_io(
-                requests.EndWrite(WRITER, "end", make_copy_id(number), manifest_of("g", size))
-            )
-        world.complete_all_io()
-        assert world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD) == config.capacity
-        assert sum(sizes) == config.capacity
-        assert not [
-            fact for fact in world.items_reported_to_directory() if isinstance(fact, CopyFailed)
-        ]
 
 
 def test_invalid_writes_are_refused_without_effect(world: NodeHarness) -> None:
@@ -280,45 +195,239 @@ def test_aborted_write_keeps_its_slots_until_freed(world: NodeHarness) -> None:
     assert world.used_slots() == 0
 
 
-def test_cloned_node_state_machine_is_independent(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    other = world.node.copy()
-    before = world.node.state.copy()
-    other.step(make_read(C1), world.now)
-    other.step(orders.Order(0, 1, 1, 99, orders.Free(C1)), world.now)
-    assert world.node.state == before
-    assert other.state != before
+def make_writable(config=None, **fields):
+    ctx = make_context(**config or {})
+    add_reservation(ctx, C1, **fields)
+    return ctx
 
 
-def test_same_events_give_same_node_outputs() -> None:
-    """The node's state machine is deterministic (DET-1)."""
-
-    def run_scenario() -> list[Any]:
-        world = NodeHarness()
-        world.register()
-        for number in range(1, 5):
-            world.put(make_copy_id(number), str(number))
-        world.complete_all_io()
-        world.send_order(orders.Free(C1))
-        world.complete_all_io()
-        return [world.sent, world.replies, world.node.state]
-
-    assert run_scenario() == run_scenario()
+def write_block(block, token="w", manifest=b""):
+    return Write(WRITER, token, C1, (block,), (SUMS[block],), manifest=manifest)
 
 
-def test_unknown_event_type_raises_type_error(world: NodeHarness) -> None:
-    with pytest.raises(TypeError, match="cannot handle str"):
-        Node(world.node.config, "b").step("hello", 0)  # type: ignore[arg-type]
+@pytest.mark.parametrize(
+    ("change", "reason", "check"),
+    [
+        ({"copy": C2}, "StaleCopy", "copy_known"),
+        ({"copy": C2, "manifest": MANIFEST}, "StaleCopy", "copy_known"),
+        ({"client": READER}, "BadRequest", "is_the_writer"),
+        ({"blocks": (0, 1, 2)}, "TooLarge", "request_blocks_max"),
+        ({"blocks": ()}, "BadRequest", "blocks_in_range"),
+        ({"blocks": (-1, 0)}, "BadRequest", "blocks_in_range"),
+        ({"blocks": (0, 2)}, "BadRequest", "blocks_in_range"),
+        ({"blocks": (1, 1)}, "BadRequest", "blocks_in_range"),
+        ({"checksums": (1,)}, "BadRequest", "lengths_equal"),
+        ({"data": (b"a",)}, "BadRequest", "lengths_equal"),
+    ],
+)
+def test_invalid_write_names_the_failed_check(change, reason, check):
+    assert_refused(make_writable({"request_blocks_max": 2}), evolve(WRITE, **change), reason, check)
 
 
-def test_node_status_lists_guards_and_jobs(world: NodeHarness) -> None:
-    world.put(C1, "a")
-    world.send_order(make_fetch("b", C2))
-    world.step(make_read(C1))
-    world.step(requests.NodeStat(READER, "stat"))
-    status = world.sent_responses(requests.NodeStatus)[-1]
-    assert status.copies == 2
-    assert status.jobs == ("fetch c0.2.0 from c0.9.0",)
-    assert [line.split(" ")[0] for line in status.guards] == ["LOAD"]
-    assert world.sent_responses(requests.NodeRefused) == []
-    assert NO_COPY not in world.node.state.copies
+def test_reads_and_writes_have_separate_limits():
+    ctx = make_writable({"reads_max": 2, "writes_max": 1})
+    add_copy(ctx, C2)
+    read = evolve(READ, copy=C2)
+    assert [type(handle(ctx, each)[0]) for each in (read, write_block(0), read)] == [
+        LoadBlocks,
+        StoreBlocks,
+        LoadBlocks,
+    ]
+    assert_refused(ctx, read, "Overloaded", "reads_max")
+    assert_refused(ctx, write_block(1, "other"), "Overloaded", "writes_max")
+
+
+def test_running_write_ignores_its_duplicate_and_excludes_overlaps():
+    ctx = make_writable()
+    assert handle(ctx, WRITE) == [StoreBlocks(1, MEMORY, SPEC, (0, 1), SUMS, (b"a", b"b"))]
+    assert_ignored(ctx, WRITE)
+    assert_refused(ctx, write_block(1, "other"), "Overloaded", "one_store_per_block")
+    assert handle(ctx, events.BlocksStored(1, C1)) == [WRITTEN]
+
+
+def test_only_an_identical_write_is_acknowledged_after_sealing():
+    ctx = make_readable(writer=WRITER)
+    assert handle(ctx, WRITE) == [WRITTEN]
+    for change in ({"client": READER}, {"blocks": (0, 2)}, {"checksums": SUMS[::-1]}):
+        assert_refused(ctx, evolve(WRITE, **change), "BadRequest", "write_not_ended")
+
+
+@pytest.mark.parametrize("request_", [LAST_WRITE, END])
+def test_repeated_seal_repeats_the_report_if_the_manifest_is_equal(request_):
+    ctx = make_readable(writer=WRITER)
+    ended = Reply(WRITER, WriteEnded("n1", request_.token, C1, MANIFEST))
+    assert handle(ctx, request_) == [Sealed(C1, MANIFEST), ended]
+    assert_refused(ctx, evolve(request_, manifest=b"x"), "ManifestMismatch", "manifest_equal")
+    assert_refused(make_readable(store=STORE), request_, "StaleCopy", "copy_known")
+
+
+def test_last_write_is_answered_once_after_verification():
+    ctx = make_writable()
+    handle(ctx, LAST_WRITE)
+    assert handle(ctx, events.BlocksStored(1, C1)) == [VerifyInstance(2, MEMORY, SPEC, MANIFEST)]
+    assert_ignored(ctx, LAST_WRITE)
+    for other in (WRITE, evolve(LAST_WRITE, token="other"), END):
+        assert_refused(ctx, other, "Overloaded", "write_not_ending")
+    assert handle(ctx, events.InstanceVerified(2, C1, MANIFEST)) == [
+        Sealed(C1, MANIFEST),
+        Reply(WRITER, WriteEnded("n1", "w", C1, MANIFEST)),
+    ]
+    assert ctx.state.copies == make_readable(writer=WRITER, stored_mask=3).state.copies
+
+
+def test_last_write_is_only_acknowledged_while_blocks_are_missing():
+    ctx = make_writable()
+    handle(ctx, write_block(1, manifest=MANIFEST))
+    assert handle(ctx, events.BlocksStored(1, C1)) == [Reply(WRITER, Written("n1", "w", C1, (1,)))]
+    assert ctx.state.copies == make_writable(stored_mask=2, checksums=(0, SUMS[1])).state.copies
+
+
+def test_last_write_with_another_manifest_is_refused():
+    ctx = make_writable()
+    handle(ctx, evolve(WRITE, manifest=b"x"))
+    assert handle(ctx, events.BlocksStored(1, C1)) == [
+        make_refusal(WRITER, "w", C1, "ManifestMismatch", check="blocks_all_stored")
+    ]
+
+
+@pytest.mark.parametrize(("meanwhile", "verifies"), [(END, True), (WRITE_GUARD, False)])
+def test_last_write_does_not_seal_past_a_guard_or_another_seal(meanwhile, verifies):
+    ctx = make_writable()
+    handle(ctx, LAST_WRITE)
+    handle(ctx, meanwhile)
+    verification = [VerifyInstance(2, MEMORY, SPEC, MANIFEST)] * verifies
+    assert handle(ctx, events.BlocksStored(1, C1)) == [*verification, WRITTEN]
+
+
+def test_write_that_ends_after_a_free_or_abort_is_refused():
+    freed = make_writable()
+    aborted = make_writable()
+    for ctx, event in [(freed, orders.Free(C1)), (aborted, ABORT)]:
+        handle(ctx, WRITE)
+        handle(ctx, event)
+    assert handle(freed, events.BlocksStored(1, C1)) == [
+        ReleaseInstance(2, MEMORY),
+        make_refusal(WRITER, "w", C1, "Freeing", check="not_freeing"),
+    ]
+    assert handle(aborted, events.BlocksStored(1, C1)) == [
+        make_refusal(WRITER, "w", C1, "Cancelled", check="not_failed")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("reason", "refusal"), [(Reason.NO_SPACE, "NoSpace"), (Reason.LOST, "TierFailed")]
+)
+def test_failed_write_also_refuses_the_waiting_seal(reason, refusal):
+    ctx = make_writable(**STORED)
+    handle(ctx, write_block(1))
+    assert handle(ctx, END) == []
+    assert fail_op(ctx, 1, reason) == [
+        make_refusal(WRITER, "w", C1, refusal, "EIO"),
+        make_refusal(WRITER, "end", C1, "Incomplete", check="blocks_all_stored"),
+    ]
+    assert ctx.state.copies == make_writable(stored_mask=1, checksums=SUMS).state.copies
+
+
+@pytest.mark.parametrize(
+    ("request_", "completion"),
+    [
+        (WRITE, events.WorkFailed(1, C1, Reason.FAILED)),
+        (END, events.WorkFailed(1, C1, Reason.FAILED)),
+        (END, events.InstanceVerified(1, C1, MANIFEST)),
+        (READ, events.WorkFailed(1, C1, Reason.FAILED)),
+        (READ, events.WorkFailed(1, C1, Reason.CORRUPT)),
+        (READ, events.BlocksLoaded(1, C1, SUMS)),
+    ],
+)
+def test_freed_copy_is_released_however_its_last_operation_ends(request_, completion):
+    ctx = make_readable() if request_ is READ else make_writable(**STORED)
+    handle(ctx, request_)
+    handle(ctx, orders.Free(C1))
+    assert handle(ctx, completion)[0] == ReleaseInstance(2, MEMORY)
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason", "check"),
+    [
+        ({"stored_mask": 1, "checksums": SUMS}, "Incomplete", "blocks_all_stored"),
+        ({"stored_mask": 3, "checksums": (1, 2)}, "ManifestMismatch", "blocks_all_stored"),
+        ({"failed": Reason.FAILED}, "StaleCopy", "not_failed"),
+    ],
+)
+def test_invalid_seal_names_the_failed_check(fields, reason, check):
+    assert_refused(make_writable(**fields), END, reason, check)
+
+
+def test_seal_under_a_write_guard_names_its_holder():
+    ctx = make_writable()
+    handle(ctx, WRITE_GUARD)
+    assert_refused(ctx, END, "Incomplete", "no_write_guard", holder="process:1")
+    assert_refused(ctx, evolve(END, copy=C2), "StaleCopy", "copy_known")
+
+
+@pytest.mark.parametrize(
+    ("completion", "reason", "fields"),
+    [
+        (events.InstanceVerified(1, C1, b"x"), "ManifestMismatch", {"check": "manifest_equal"}),
+        (events.WorkFailed(1, C1, Reason.CORRUPT, "EIO"), "ManifestMismatch", {"detail": "EIO"}),
+        (events.WorkFailed(1, C1, Reason.LOST, "EIO"), "TierFailed", {"detail": "EIO"}),
+    ],
+)
+def test_failed_verification_lets_the_writer_try_again(completion, reason, fields):
+    ctx = make_writable(**STORED)
+    handle(ctx, END)
+    assert_ignored(ctx, END)
+    assert handle(ctx, completion) == [make_refusal(WRITER, "end", C1, reason, **fields)]
+    assert handle(ctx, END) == [VerifyInstance(2, MEMORY, SPEC, MANIFEST)]
+
+
+@pytest.mark.parametrize(
+    ("mapped", "recorded", "kept"), [(False, SUMS, SUMS), (True, SUMS, ()), (False, (1, 2), ())]
+)
+def test_verified_copy_keeps_only_checksums_that_match_its_data(mapped, recorded, kept):
+    ctx = make_context()
+    io.mark_verified(ctx, add_reservation(ctx, C1, mapped=mapped, checksums=recorded), MANIFEST)
+    assert ctx.state.copies[C1].checksums == kept
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({}, Reason.CANCELLED),
+        ({"failed": Reason.NO_SPACE}, Reason.NO_SPACE),
+        ({"pending_seal": PendingSeal(WRITER, "end", MANIFEST)}, Reason.CANCELLED),
+    ],
+)
+def test_abort_reports_the_first_failure_and_cancels_a_seal(fields, reason):
+    ctx = make_writable(**fields)
+    cancelled = make_refusal(WRITER, "end", C1, "Cancelled", check="write_not_aborted")
+    assert handle(ctx, ABORT) == [
+        CopyFailed(C1, reason),
+        *[cancelled] * ("pending_seal" in fields),
+        Reply(WRITER, WriteAborted("n1", "abort", C1)),
+    ]
+    assert ctx.state.copies == make_writable(failed=reason).state.copies
+
+
+def test_abort_refuses_the_writes_that_wait_for_space():
+    ctx = make_context(dram=1)
+    handle(ctx, orders.Reserve(C1, SPEC, DRAM, WRITER))
+    assert handle(ctx, WRITE) == []
+    assert handle(ctx, ABORT)[1] == make_refusal(
+        WRITER, "w", C1, "Cancelled", check="write_not_aborted"
+    )
+
+
+def test_invalid_abort_names_the_failed_check():
+    assert_refused(make_context(), ABORT, "StaleCopy", "copy_known")
+    assert_refused(make_writable(store=STORE), ABORT, "StaleCopy", "copy_known")
+    assert_refused(make_writable(writer=READER), ABORT, "BadRequest", "is_the_writer")
+
+
+def test_refusal_without_a_detail_or_check_leaves_them_empty():
+    assert handle(make_context(), READ) == [
+        make_refusal(READER, "r", C1, "StaleCopy", check="copy_known")
+    ]
+    ctx = make_context()
+    ctx.reject_request(READ, "Overloaded")
+    assert take_outputs(ctx) == [make_refusal(READER, "r", C1, "Overloaded")]

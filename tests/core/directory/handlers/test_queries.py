@@ -1,27 +1,47 @@
-"""The read-only queries `Locate`, `ListGroups`, `Describe`, `Status`, `Explain` and `Await`."""
+"""The read-only queries `Locate`, `ListGroups`, `Describe` and `Status`."""
 
 from __future__ import annotations
 
-import pytest
+from typing import Any
 
-from pinfold.core import commands as commands
-from pinfold.core.answers import Awaited, Described, Explained, Located, Missing, Refused, Told
-from pinfold.core.directory.records.table import CREATE_RESPONSES
+import pytest
+from attrs import evolve
+
+from pinfold.core import commands
+from pinfold.core.answers import (
+    CopyLine,
+    Described,
+    GroupLine,
+    HoldLine,
+    Located,
+    Missing,
+    NodeLine,
+    Refused,
+    StatusReport,
+    Told,
+)
+from pinfold.core.commands import Await, Describe, ListGroups, Locate, Status
+from pinfold.core.directory.handlers import membership, queries
+from pinfold.core.directory.state import AccessStats
 from pinfold.core.ids import (
+    AUTHORITATIVE,
+    INCOMING,
     NO_COPY,
+    REPLICA,
+    Cause,
     GroupId,
     HoldKind,
-    MovePolicy,
-    NodeName,
     Peer,
     Reason,
     Role,
-    SessionId,
     State,
     Tier,
 )
-from pinfold.core.reports import Heartbeat, Register, TierFill
+from pinfold.core.limits import TenantLimits
+from pinfold.core.reports import Heartbeat, Part, Register, Symptom, TierFill
+from tests.support.bare_directory import NOW
 from tests.support.directory_harness import (
+    BLOCK,
     CLIENT,
     MANIFEST,
     N1,
@@ -32,6 +52,9 @@ from tests.support.directory_harness import (
     group_id_of,
     make_spec,
 )
+from tests.support.staged_directory import StagedDirectory, sized_spec, summarize
+
+UNKNOWN = GroupId(b"u" * 16)
 
 
 @pytest.fixture(name="world")
@@ -256,211 +279,172 @@ def test_status_shows_stuck_guards_and_quarantined_slots() -> None:
     world.create("B", N1, 4)
 
 
-def query_explanation_of_command(world: DirectoryHarness, body: object) -> Explained:
-    answer = world.run_query(commands.Explain(CLIENT, "e", world.session, body))  # type: ignore[arg-type]
-    assert isinstance(answer, Explained)
-    return answer
-
-
-def test_explain_shows_refusal_and_each_precondition(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    hold = world.pin("A")
-    explained = query_explanation_of_command(world, commands.Move(group_id_of("A"), N2))
-    assert explained.refusal is not None
-    assert (explained.refusal.reason, explained.refusal.holder) == ("Pinned", f"{hold} on {copy}")
-    summary = (
-        f"LOCAL at epoch {world.get_group('A').epoch}, 0 refs, copies: {copy} AUTHORITATIVE at n1 "
-        "with 1 pins"
-    )
-    assert explained.steps[0] == summary
-    assert "row LOCAL/MOVE/INCOMING, check unpinned_or_allowed: no -> Pinned" in explained.steps
-    assert (
-        query_explanation_of_command(
-            world, commands.Move(group_id_of("A"), N2, allow_pinned=True)
-        ).refusal
-        is None
-    )
-
-
-def make_command_bodies(world: DirectoryHarness) -> list[commands.Body]:
-    copy = world.state.copies[group_id_of("A")][0].id
-    return [
-        commands.Move(group_id_of("A"), N2),
-        commands.Move(group_id_of("A"), N1),
-        commands.Move(group_id_of("A"), N3, expected_epoch=1),
-        commands.Move(group_id_of("A"), N3, True),
-        commands.Replicate(group_id_of("A"), N2),
-        commands.Replicate(group_id_of("A"), STORE),
-        commands.Evict(group_id_of("A")),
-        commands.Evict(group_id_of("A"), expected_epoch=1),
-        commands.Pin(group_id_of("A")),
-        commands.Pin(group_id_of("A"), copy),
-        commands.Pin(group_id_of("A"), policy=MovePolicy.WAIT),
-        commands.Ref(group_id_of("A")),
-        commands.DropReplica(group_id_of("A"), copy),
-        commands.Create(make_spec("A"), N1),
-        commands.CancelMove(group_id_of("A"), copy),
-    ]
-
-
-SCENARIOS = (
-    "local",
-    "pinned",
-    "referenced",
-    "full",
-    "moving",
-    "leaving",
-    "absent",
-    "replicated",
-    "writing",
+@pytest.mark.parametrize(
+    ("query", "refusal"),
+    [
+        (Locate(CLIENT, "q", (UNKNOWN,) * 3), ("TooLarge", "locate_groups_max", 0)),
+        (Locate(CLIENT, "q", (UNKNOWN,) * 2), None),
+        (Describe(CLIENT, "q", UNKNOWN), ("UnknownGroup", "known", 0)),
+        (ListGroups(CLIENT, "q", limit=0), ("BadRequest", "list_max", 0)),
+        (ListGroups(CLIENT, "q", limit=1), None),
+        (ListGroups(CLIENT, "q", limit=2), None),
+        (ListGroups(CLIENT, "q", limit=3), ("BadRequest", "list_max", 0)),
+        (ListGroups(CLIENT, "q", limit=1, model="m" * 9_000), ("TooLarge", "key_chars_max", 0)),
+        (Await(CLIENT, "q", "other"), ("BadRequest", "want", 0)),
+        (Await(CLIENT, "q", "drained", node=N3), ("UnknownNode", "known_node", 0)),
+        (Await(CLIENT, "q", "purged", node=N1), ("BadRequest", "known_purge", 0)),
+        (Await(CLIENT, "q" * 9_000, "gone"), ("TooLarge", "key_chars_max", 0)),
+    ],
 )
+def test_invalid_query_is_refused_at_the_current_revision(query: Any, refusal: Any) -> None:
+    d = StagedDirectory(locate_groups_max=2, list_max=2)
+    answer = d.send_request(query)
+    assert summarize(answer) == refusal
+    assert refusal is None or answer.revision == d.state.meta.revision
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
-def test_explain_agrees_with_real_command(scenario: str) -> None:
-    """`Explain` predicts each command's refusal, and the precondition that causes it."""
-    world = DirectoryHarness(N1, N2, N3, stores=50)
-    if scenario == "full":
-        world = DirectoryHarness(N1, N2, N3, capacity=1, stores=50)
-        world.put("F", N2)
-        world.put("G", N3)
-    if scenario == "writing":
-        world.create("A")
-    else:
-        world.put("A")
-    {
-        "pinned": lambda: world.pin("A"),
-        "referenced": lambda: world.ref("A"),
-        "moving": lambda: world.start_move("A"),
-        "leaving": lambda: (
-            world.pin("A"),
-            world.execute(commands.Evict(group_id_of("A"), wait=True)),
-        ),
-        "absent": lambda: world.expire_node_lease(N1),
-        "replicated": lambda: world.add_replica("A"),
-    }.get(scenario, lambda: None)()
-    for number in range(len(make_command_bodies(world))):
-        trial = DirectoryHarness.__new__(DirectoryHarness)
-        trial.__dict__.update(world.__dict__)
-        trial.directory = world.directory.copy()
-        trial.store = world.store.copy()
-        trial.sequences = dict(world.sequences)
-        body = make_command_bodies(world)[number]
-        explained = query_explanation_of_command(trial, body)
-        answer = trial.execute(body)
-        refusal = answer.refusal if isinstance(answer, Refused) else None
-        assert explained.refusal == refusal, body
-        failed_checks = [step for step in explained.steps if ": no -> " in step]
-        if refusal is None:
-            answered = (
-                bool(failed_checks) and failed_checks[0].rpartition(" ")[2] in CREATE_RESPONSES
-            )
-            assert failed_checks == [] or answered or getattr(answer, "done", False), body
-        elif refusal.check in CHECKS_OUTSIDE_TABLE:
-            continue
-        elif explained.steps[-1].startswith("no row"):
-            assert explained.steps[-1].endswith(f"refused as {refusal.reason}"), body
-        else:
-            assert failed_checks[0].startswith(
-                f"row {refusal.row}, check {refusal.check}: no -> "
-            ), (body, explained)
+def test_lookup_says_why_groups_are_missing() -> None:
+    d = StagedDirectory()
+    a, b = d.add("a", N1, N2), d.add("b")
+    d.execute(commands.Evict(b))
+    found = d.send_request(Locate(CLIENT, "q", (UNKNOWN, b, a), prefix=False, near=N2))
+    assert [route.node for route in found.routes] == [N2]
+    assert found.missing == (Missing(UNKNOWN, -1, Reason.NONE), Missing(b, 5, Reason.EVICTED))
 
 
-CHECKS_OUTSIDE_TABLE = ("is_target", "listed", "reaches_store", "usable")
-"""Checks that run before the transition table is consulted."""
+@pytest.mark.parametrize("option", ["chain", "prefetch", "prefix"])
+def test_lookup_prefetches_to_the_readers_node_on_request(option: str) -> None:
+    d = StagedDirectory(stores=1)
+    a = d.add("a")
+    d.move_and_commit("a", STORE)
+    d.send_request(Locate(CLIENT, "q", (a,), near=N2, **{option: True}))
+    assert d.state.prefetches == ({} if option == "prefix" else {(True, N2): {a: None}})
 
 
-def test_explain_query_reports_unknown_group_or_illegal_command(world: DirectoryHarness) -> None:
-    assert query_explanation_of_command(world, commands.Evict(group_id_of("X"))).steps == (
-        "there is no record of this group",
+def test_description_and_listing_show_a_moving_group() -> None:
+    d = StagedDirectory(N1, N2, N3, holds_told_max=3)
+    a = d.add("a", N1, N2, slots=2)
+    ref = d.ref("a")
+    pins = [d.pin("a", near=node, request="r") for node in (N2, N1, N1)]
+    target = d.start_move("a", N3, allow_pinned=True, cause=Cause.BALANCE)
+    owner, replica, _ = [copy.id for copy in d.state.copies[a]]
+    d.state.hints[owner] = Tier.SSD
+    d.state.access[a] = AccessStats(1, 22, 33, 0, 0, 0)
+    d.change_group("a", epoch=7, version=8, leaving=True)
+    lines = [
+        HoldLine(hold, HoldKind.PIN, copy, "r", "", a)
+        for hold, copy in zip(pins, (replica, owner, owner), strict=True)
+    ]
+    copies = (
+        CopyLine(owner, N1, Tier.SSD, AUTHORITATIVE, False, 2, False),
+        CopyLine(replica, N2, Tier.DRAM, REPLICA, False, 1, False),
+        CopyLine(target, N3, Tier.DRAM, INCOMING, False, 0, False),
     )
-    world.create("A")
+    head = State.MIGRATING_OUT, 7, 8
+    move = target, owner, Cause.BALANCE
+    assert d.send_request(Describe(CLIENT, "q", a)) == Described(
+        sized_spec("a", 2), *head, Reason.NONE, MANIFEST, *move, True, copies, tuple(lines), 22, 33
+    )
     assert (
-        query_explanation_of_command(world, commands.Evict(group_id_of("A"))).steps[-1]
-        == "no row for EVICT in WRITING: refused as NotSealed"
+        queries.handle_describe(d.context(holds_told_max=4), Describe(CLIENT, "q", a)).holds[0].hold
+        == ref
     )
-    assert query_explanation_of_command(world, commands.ReleaseRequest("r")) == Explained(None, ())
+    assert d.send_request(ListGroups(CLIENT, "q")).groups == (
+        GroupLine(a, *head, N1, Tier.SSD, 3, 3, 1, 2 * BLOCK, 1, "t", "m", "a", "1"),
+    )
 
 
-@pytest.mark.parametrize("has_session", [True, False])
-def test_explain_of_joining_put_registers_no_waiter(
-    world: DirectoryHarness, has_session: bool
+def test_listing_shows_no_node_for_a_group_without_owner() -> None:
+    d = StagedDirectory()
+    d.create("a", N2)
+    (line,) = d.send_request(ListGroups(CLIENT, "q")).groups
+    assert (line.node, line.tier, line.refs) == ("", Tier.DRAM, 0)
+
+
+@pytest.mark.parametrize(
+    ("filters", "look_max", "names", "more"),
+    [
+        ({"request": "r"}, 2, "ab", False),
+        ({"block": "x"}, 2, "ac", False),
+        ({"node": N2}, 2, "ad", False),
+        ({"request": "r", "block": "x"}, 9, "a", False),
+        ({"request": "r", "node": N2}, 9, "a", False),
+        ({"request": "r", "revision": "2"}, 9, "", False),
+        ({"request": "r", "tenant": "t", "model": "m", "revision": "1"}, 9, "ab", False),
+        ({"request": "none"}, 1, "", False),
+        ({"tenant": "none"}, 3, "", True),
+        ({"tenant": "none"}, 4, "", False),
+    ],
+)
+def test_small_index_spares_a_listing_the_scan(
+    filters: dict[str, Any], look_max: int, names: str, more: bool
 ) -> None:
-    world.create("A")
-    session = world.session if has_session else SessionId(0)
-    put = commands.Create(make_spec("A"), promise="p")
-    assert world.run_query(commands.Explain(CLIENT, "e", session, put)).refusal is None
-    assert world.state.waiters == {}
+    d = StagedDirectory(list_look_max=look_max)
+    d.add("a", N1, N2, request="r", block_ids=("x",))
+    d.add("b", request="r")
+    d.add("c", block_ids=("x",))
+    d.add("d", N2)
+    expected = sorted(d.ids[name] for name in names)
+    page = d.send_request(ListGroups(CLIENT, "q", **filters))
+    assert ([line.group for line in page.groups], page.more) == (expected, more)
+    for after in expected[:1]:
+        page = d.send_request(ListGroups(CLIENT, "q", after, **filters))
+        assert [line.group for line in page.groups] == expected[1:]
 
 
-def list_long_poll_responses(world: DirectoryHarness) -> list[Awaited]:
-    return [
-        reply.message.answer
-        for reply in world.ready.reply
-        if isinstance(reply.message.answer, Awaited)
-    ]
-
-
-def test_await_responds_immediately_if_condition_is_already_met(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    for want, outcome in (("readable", "readable"), ("settled", "settled"), ("gone", "timeout")):
-        world.step(commands.Await(CLIENT, "w", want, group_id_of("A"), copy))
-        assert [answer.outcome for answer in list_long_poll_responses(world)] == [outcome]
-    world.step(commands.Await(CLIENT, "w", "readable", group_id_of("X"), timeout_ms=100))
-    assert list_long_poll_responses(world) == [
-        Awaited(group_id_of("X"), "gone", -1, 0, Reason.NONE)
-    ]
-
-
-def test_completed_write_notifies_each_waiter_once(world: DirectoryHarness) -> None:
-    created = world.create("A")
-    for token in ("one", "two"):
-        world.step(commands.Await(CLIENT, token, "readable", group_id_of("A"), timeout_ms=1_000))
-        assert list_long_poll_responses(world) == []
-    world.report_write_verified(created.copy)
-    assert [answer.outcome for answer in list_long_poll_responses(world)] == [
-        "readable",
-        "readable",
-    ]
-    world.tick(2_000)
-    assert list_long_poll_responses(world) == []
-
-
-def test_await_drained_completes_when_last_copy_is_freed(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    world.execute(commands.Evict(group_id_of("A")))
-    world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=1_000))
-    assert list_long_poll_responses(world) == []
-    world.report_freed(copy)
-    assert [answer.outcome for answer in list_long_poll_responses(world)] == ["drained"]
-
-
-def test_await_gone_completes_when_evicted_copy_is_freed(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    world.step(commands.Await(CLIENT, "w", "gone", group_id_of("A"), timeout_ms=1_000))
-    world.execute(commands.Evict(group_id_of("A")))
-    assert list_long_poll_responses(world) == []
-    world.report_freed(copy)
-    assert [(answer.outcome, answer.reason) for answer in list_long_poll_responses(world)] == [
-        ("gone", Reason.EVICTED)
-    ]
-
-
-def test_invalid_await_is_refused(world: DirectoryHarness) -> None:
-    for event, reason in (
-        (commands.Await(CLIENT, "w", "better times", timeout_ms=10), "BadRequest"),
-        (commands.Await(CLIENT, "w", "drained", node=NodeName("n9"), timeout_ms=10), "UnknownNode"),
-    ):
-        answer = world.run_query(event)
-        assert isinstance(answer, Refused)
-        assert answer.refusal.reason == reason
-
-
-def test_await_timeout_is_capped_at_wait_ms_max() -> None:
-    world = DirectoryHarness(wait_ms_max=500)
-    world.step(
-        commands.Await(
-            CLIENT, "w", "readable", group_id_of("A"), world.create("A").copy, timeout_ms=10**9
-        )
+def test_status_reports_every_node_store_and_total() -> None:
+    d = StagedDirectory(N3, N2, N1, stores=9)
+    d.add("a", slots=2, copies=2)
+    d.add("b", slots=3)
+    d.add("c")
+    for name in "aac":
+        d.pin(name)
+    d.report_copy_lost(d.state.copies[d.ids["c"]][0].id)
+    d.move_and_commit("b", STORE)
+    tiers = (TierFill(Tier.DRAM, 50, 0, 1, 2, 4), TierFill(Tier.SSD, 50, 0, 8))
+    d.change_link(N1, tiers=tiers, stuck=("x",))
+    d.fail(N1, Part.INBOUND)
+    d.change_node(N2, alive=False, draining=True)
+    d.change_node(N3, boot=membership.FORGOTTEN)
+    state = d.state
+    ctx = d.context()
+    del state.links[N2]
+    state.counters = {"z": 1, "y": 2}
+    state.unreachable_chunks = 1
+    state.tenants = {name: TenantLimits(name, 1) for name in "ut*"}
+    first, second = [(name, Peer(f"node/{name}"), d.incarnation_of(name)) for name in (N1, N2)]
+    symptoms = (Symptom(Part.INBOUND, "", "fails"),)
+    lines = (
+        NodeLine(*first, True, False, False, False, 100, 5, 15, 2, tiers, ("x",), symptoms),
+        NodeLine(*second, False, False, True, False, 100, 0, 0, 0, (), (), stopped=True),
+        NodeLine(STORE, Peer(""), 0, True, True, False, True, 9, 3, 0, 1, (), ()),
     )
-    assert next(iter(world.state.waiters.values())).due == world.state.meta.clock_ms + 500
+    limits = tuple(TenantLimits(name, 1) for name in "*tu")
+    assert queries.handle_status(ctx, Status(CLIENT, "q")) == StatusReport(
+        lines,
+        1,
+        3,
+        2,
+        NOW,
+        "hand",
+        (("y", 2), ("z", 1)),
+        limits=limits,
+        unreachable_chunks=1,
+        under_replicated=1,
+    )
+    assert queries.handle_status(d.context("t"), Status(CLIENT, "q")).limits == limits[:2]
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_group_with_a_repeated_block_id_is_listed_once_and_can_end(is_written_again) -> None:
+    d = DirectoryHarness()
+    spec = evolve(make_spec("a", 2), block_ids=("b", "b"))
+    copy = d.execute(commands.Create(spec, pin=False)).copy
+    d.report_write_verified(copy)
+    assert len(d.run_query(ListGroups(CLIENT, "q", block="b")).groups) == 1
+    d.execute(commands.Evict(spec.group))
+    if is_written_again:
+        d.execute(commands.Create(spec))
+    d.report_freed(copy)
+    d.tick()
+    assert len(d.run_query(ListGroups(CLIENT, "q", block="b")).groups) == is_written_again

@@ -1,30 +1,31 @@
-"""Node registration, fencing, lease expiry and rejoining.
-
-See Fencing and "Node leases and rejoining" in protocol.md.
-"""
+"""Node registration and fencing (see Fencing in protocol.md)."""
 
 from __future__ import annotations
 
 import pytest
+from attrs import evolve
 
-from pinfold.core import commands as commands
-from pinfold.core import orders, reports
-from pinfold.core.ids import NodeName, Peer, Reason, Role, State
-from pinfold.core.reports import Register
+from pinfold.core import commands, effects, orders, reports
+from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.state import SELF_KEY, Mark, Node, NodeLink, StoreSpec
+from pinfold.core.effects import Send
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, State, Tier
+from pinfold.core.reports import Register, TierFill
+from tests.support.bare_directory import NOW, add_group, add_node
 from tests.support.directory_harness import (
-    CLIENT,
     MANIFEST,
     N1,
     N2,
     N3,
-    OTHER_MANIFEST,
     STORE,
     DirectoryHarness,
     group_id_of,
-    make_inventory_entry,
-    make_spec,
 )
+from tests.support.directory_members import DISK, HEARTBEAT, make_directory
 from tests.support.node_harness import NodeHarness
+
+MEMORY = (TierFill(Tier.DRAM, 8),)
+REGISTER = Register(N1, "new", "node/new", 90, MEMORY, (STORE,), 7, copies_max=8, host="h")
 
 
 @pytest.fixture(name="world")
@@ -91,32 +92,6 @@ def test_other_nodes_are_notified_when_node_is_replaced(world: DirectoryHarness)
     assert list_notices_sent_to(world, orders.PeerGone, N1) == []
 
 
-def test_replaced_peer_notice_is_resent_while_heartbeats_list_that_peer(
-    world: DirectoryHarness,
-) -> None:
-    """`PeerGone` may be lost, so each heartbeat lists the peer nodes that still have guards
-    there.
-    """
-    old = world.incarnation_of(N1)
-    current = world.register(N1, "b2")
-    world.restart()
-    term = world.state.meta.term
-    for _ in range(2):
-        peers = ((N1, old), (N1, current), (NodeName("n9"), 1))
-        ready = world.step(reports.Heartbeat(N2, world.incarnation_of(N2), term, 0, peers=peers))
-        gone = [send for send in ready.send if isinstance(send.message, orders.PeerGone)]
-        assert [(send.target, send.message) for send in gone] == [
-            ("node/n2", orders.PeerGone(0, term, N1, old))
-        ]
-    world.expire_node_lease(N1)
-    ready = world.step(
-        reports.Heartbeat(N2, world.incarnation_of(N2), term, 0, peers=((N1, current),))
-    )
-    assert not [send for send in ready.send if isinstance(send.message, orders.PeerGone)], (
-        "a node whose lease expired may return"
-    )
-
-
 @pytest.mark.parametrize(
     "event",
     [
@@ -145,44 +120,6 @@ def test_registration_with_boundary_values_is_accepted(world: DirectoryHarness, 
         world.get_counter("refused_registrations"),
     ) == (1, 0)
     assert world.create("A").node in (N1, N2, N3)
-
-
-def test_node_with_unacknowledged_orders_gets_rate_limited_inventory_requests(
-    world: DirectoryHarness,
-) -> None:
-    world.create("A", N1)  # sends an order that n1 never acknowledges
-    asked = []
-    for _ in range(9):
-        world.now += world.config.repair_ms // 4
-        asked.append(world.send_heartbeat(N1, 0).inventory)
-    assert asked == [False, False, False, True, False, False, False, True, False]
-    world.now += world.config.repair_ms // 4
-    assert not world.send_heartbeat(N1).inventory, "n1 has acknowledged the order"
-
-
-def test_acknowledgements_in_heartbeat_of_other_term_are_ignored(world: DirectoryHarness) -> None:
-    world.create("A", N1)
-    world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 0, 1))
-    assert world.state.links[N1].seen == 0
-    now = world.state.meta.clock_ms
-    world.expire_node_lease(N1)
-    link = world.state.links[N1]
-    assert (link.seen, link.ready) == (0, False)
-    assert now < link.seen_at <= world.state.meta.clock_ms
-
-
-def test_stale_heartbeats_and_name_conflicts_are_counted(world: DirectoryHarness) -> None:
-    old = world.incarnation_of(N1)
-    world.register(N1, "b2")
-    world.send_heartbeat(N1, incarnation=old)
-    world.send_heartbeat(N1, incarnation=old)
-    world.step(Register(N1, "b1", Peer("node/n1"), 100, over=old))
-    assert (
-        world.get_counter("stale_reports"),
-        world.get_counter("names_taken"),
-        world.get_counter("lapses"),
-    ) == (2, 1, 1)
-    assert world.incarnation_of(N1) > old
 
 
 def test_same_boot_can_update_address_and_capacity(world: DirectoryHarness) -> None:
@@ -229,15 +166,6 @@ def test_reports_from_old_incarnation_are_fenced_off(world: DirectoryHarness, fa
     assert notice == orders.FencedOff(0, 1, old, "b2")
 
 
-def test_delayed_heartbeat_does_not_fence_rejoined_node(world: DirectoryHarness) -> None:
-    """A delayed heartbeat from before a rejoin must not make the node think it was replaced."""
-    old = world.incarnation_of(N1)
-    world.expire_node_lease(N1)
-    world.register(N1, "b1")
-    notice = world.send_heartbeat(N1, 0, incarnation=old)
-    assert notice == orders.FencedOff(0, 1, old, "b1")
-
-
 def test_report_about_copy_on_other_node_is_ignored(world: DirectoryHarness) -> None:
     copy = world.put("A")
     before = world.state.copy()
@@ -262,145 +190,6 @@ def test_node_registers_again_if_fenced_but_not_replaced() -> None:
     assert node.node.state.fenced
 
 
-def test_lease_expiry_drops_unfinished_copies_and_marks_rest_unreachable(
-    world: DirectoryHarness,
-) -> None:
-    """INCOMING and FREEING copies leave the record, and the other copies become absent."""
-    kept = world.put("A")
-    pin = world.pin("A")
-    writing = world.create("B")
-    freeing = world.put("C")
-    world.execute(commands.Evict(group_id_of("C")))
-    source = world.put("D", N2)
-    move = world.start_move("D", N1)
-    world.expire_node_lease(N1)
-    assert world.get_copy(kept).absent
-    assert world.role_of(kept) is Role.AUTHORITATIVE
-    assert [world.role_of(copy) for copy in (writing.copy, freeing, move)] == [None, None, None]
-    assert world.is_in_state("D", State.LOCAL)
-    assert world.role_of(source) is Role.AUTHORITATIVE
-    assert pin in world.state.holds
-    assert not world.state.holds[pin].lost
-    assert world.state.used == {N1: 1, N2: 1}
-
-
-def test_absent_copy_cannot_be_read_held_or_moved(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    world.expire_node_lease(N1)
-    world.expect_refusal(commands.Pin(group_id_of("A")), "Unreadable")
-    world.expect_refusal(commands.Pin(group_id_of("A"), copy), "Unreadable")
-    world.expect_refusal(commands.Ref(group_id_of("A")), "Unreadable")
-    assert (
-        world.expect_refusal(commands.Move(group_id_of("A"), N2), "Unreadable").check
-        == "authority_present"
-    )
-    assert world.run_query(commands.Locate(CLIENT, "l", (group_id_of("A"),))).routes == ()
-
-
-def test_expired_node_must_register_again_before_reporting(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    incarnation = world.incarnation_of(N1)
-    world.expire_node_lease(N1)
-    assert world.send_heartbeat(N1, 0, incarnation) == orders.RegisterAgain(0, 1, incarnation)
-    before = world.state.copy()
-    world.send_node_report(N1, reports.CopyLost(copy, Reason.LOST))
-    world.assert_unchanged(before)
-
-
-def test_expired_node_receives_no_orders(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    world.pin("A")
-    world.expire_node_lease(N1)
-    count = len(world.sent_orders(orders.Free))
-    world.execute(commands.ReleaseRequest(""))
-    world.send_request(commands.CloseSession(CLIENT, "c", world.session))
-    world.session = world.open_session()
-    world.execute(commands.Evict(group_id_of("A")))
-    assert world.role_of(copy) is None, "an absent, unheld copy is removed immediately"
-    assert len(world.sent_orders(orders.Free)) == count
-
-
-def test_rejoining_node_restores_copies_at_new_epoch(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    replica = world.add_replica("A", N2)
-    epoch = world.get_group("A").epoch
-    first = world.incarnation_of(N1)
-    world.expire_node_lease(N1)
-    world.expire_node_lease(N2)
-    world.register(N2)
-    assert world.get_group("A").epoch == epoch, "restoring a replica must not raise the epoch"
-    assert not world.get_copy(replica).absent
-    world.register(N1)
-    assert world.incarnation_of(N1) > first
-    assert not world.get_copy(copy).absent
-    assert world.get_copy(copy).incarnation == world.incarnation_of(N1)
-    assert world.get_group("A").epoch > epoch
-    world.pin("A")
-
-
-def test_rejoining_node_does_not_revive_removed_copies(world: DirectoryHarness) -> None:
-    """An evicted group and an incomplete copy stay removed (see "Brief outage" in why.md)."""
-    evicted = world.put("A")
-    source = world.put("B", N2)
-    move = world.start_move("B", N1)
-    world.expire_node_lease(N1)
-    world.execute(commands.Evict(group_id_of("A")))
-    world.tick()
-    world.register(N1, ready=False)
-    world.send_inventory(N1, [make_inventory_entry(evicted), make_inventory_entry(move)])
-    assert group_id_of("A") not in world.state.groups
-    assert world.role_of(move) is None
-    assert world.role_of(source) is Role.AUTHORITATIVE
-    assert [order.copy for order in world.sent_orders(orders.Free, N1)] == [evicted, move]
-
-
-def test_new_boot_restores_its_verified_copies(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    missing = world.put("B")
-    world.register(N1, "b2", ready=False)
-    world.send_inventory(N1, [make_inventory_entry(copy)])
-    assert not world.get_copy(copy).absent
-    assert world.role_of(missing) is None
-
-
-def test_returning_copy_with_wrong_manifest_is_freed(world: DirectoryHarness) -> None:
-    copy = world.put("A")
-    world.expire_node_lease(N1)
-    world.register(N1, ready=False)
-    world.send_inventory(N1, [make_inventory_entry(copy, manifest=OTHER_MANIFEST)])
-    assert world.role_of(copy) is None
-    assert orders.Free(copy) in world.sent_orders(orders.Free, N1)
-
-
-def test_absent_copies_are_dropped_after_timeout(world: DirectoryHarness) -> None:
-    world = DirectoryHarness(N1, N2, absent_limit_ms=5_000)
-    copy = world.put("A")
-    hold = world.pin("A")
-    world.expire_node_lease(N1)
-    world.advance(4_500)
-    assert world.role_of(copy) is Role.AUTHORITATIVE
-    world.advance(1_000)
-    assert world.role_of(copy) is None
-    world.expect_refusal(commands.Unpin(hold), "HoldLost")
-    world.register(N1, ready=False)
-    world.send_inventory(N1, [make_inventory_entry(copy)])
-    assert world.role_of(copy) is None
-    assert world.sent_orders(orders.Free, N1) == [orders.Free(copy)]
-
-
-def test_replica_is_promoted_when_owner_stays_absent_too_long(world: DirectoryHarness) -> None:
-    world = DirectoryHarness(N1, N2, absent_limit_ms=2_000)
-    world.put("A")
-    replica = world.add_replica("A")
-    world.ref("A")
-    world.expire_node_lease(N1)
-    world.pin("A")
-    world.advance(2_500)
-    assert world.role_of(replica) is Role.AUTHORITATIVE
-    assert world.is_in_state("A", State.LOCAL)
-    assert not any(hold.lost for hold in world.state.holds.values())
-
-
 def test_new_incarnation_resets_order_numbers(world: DirectoryHarness) -> None:
     """Otherwise every heartbeat until the next order would trigger a full inventory."""
     for name in "ABC":
@@ -415,51 +204,173 @@ def test_new_incarnation_resets_order_numbers(world: DirectoryHarness) -> None:
     assert not any(asked)
 
 
-def test_unacknowledged_order_triggers_inventory_and_resend(world: DirectoryHarness) -> None:
-    created = world.create("A")
-    assert not world.send_heartbeat(N1, 0).inventory
-    world.now += 1_000
-    assert world.send_heartbeat(N1, 0).inventory
-    world.send_inventory(N1, [], number=0)
-    assert [order.copy for order in world.sent_orders(orders.Reserve, N1)] == [created.copy] * 2
-
-
 def test_new_term_requests_inventory_from_nodes(world: DirectoryHarness) -> None:
     world.restart()
     ready = world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 1, 5))
     assert ready.send[-1].message == orders.HeartbeatSeen(0, 2, world.incarnation_of(N1), True)
 
 
-def test_node_leases_have_full_length_after_restart(world: DirectoryHarness) -> None:
-    world.advance(2_500, alive=False)
-    world.restart(pause_ms=60_000)
-    world.advance(2_500, alive=False)
-    assert all(node.alive for node in world.state.nodes.values())
-    world.advance(1_000, alive=False)
-    assert not any(node.alive for node in world.state.nodes.values())
+def set_cluster(ctx, cluster):
+    ctx.state.marks[SELF_KEY] = Mark(cluster)
 
 
-def test_brief_return_restarts_the_time_until_a_node_is_forgotten() -> None:
-    world = DirectoryHarness(node_forget_ms=5_000)
-    world.send_heartbeat(N1, last=True)
-    world.advance(4_500)
-    world.register(N1)
-    world.send_heartbeat(N1, last=True)
-    world.advance(4_500)
-    assert N1 in world.state.nodes
-    world.advance(3_000)
-    assert N1 not in world.state.nodes
+@pytest.mark.parametrize(
+    ("change", "is_valid"),
+    [
+        ({"node": ""}, False),
+        ({"node": "abé"}, True),
+        ({"node": "abcé"}, False),
+        ({"node": "a\ud800"}, True),
+        ({"node": STORE}, False),
+        ({"host": "abcd"}, True),
+        ({"host": "abcde"}, False),
+        ({"capacity": -1}, False),
+        ({"group_slots": -1}, False),
+        ({"copies_max": -1}, False),
+        ({"tiers": (TierFill(Tier.DRAM, -1),)}, False),
+    ],
+)
+def test_registration_is_validated_field_by_field(change, is_valid):
+    ctx = make_directory(name_chars_max=4, stores=(StoreSpec(STORE, 9),))
+    membership.on_register(ctx, evolve(REGISTER, **change))
+    assert ctx.state.counters == {"registrations" if is_valid else "refused_registrations": 1}
 
 
-@pytest.mark.parametrize("spill", [False, True])
-def test_request_for_space_ends_with_its_node(spill: bool) -> None:
-    """The copies that are not yet recorded as absent must be neither evicted nor spilled."""
-    world = DirectoryHarness(N1, capacity=6, stores=9, spill=spill, housekeeping_items=1)
-    names = "abcdef"
-    for name in names:
-        world.put(name)
-    refused = world.execute(commands.Create(make_spec("g"), N1))
-    assert refused.refusal.reason == "NoSpace"
-    world.send_heartbeat(N1, last=True)
-    world.tick()
-    assert [world.get_group(name).state for name in names] == [State.LOCAL] * len(names)
+@pytest.mark.parametrize(
+    ("n1", "over"),
+    [
+        (None, 0),
+        ({"alive": False, "draining": True}, 3),
+        ({"alive": False, "boot": "new"}, 0),
+        ({"alive": False, "boot": ""}, 0),
+    ],
+)
+def test_new_incarnation_is_recorded_and_announced(n1, over):
+    ctx = make_directory(n1)
+    add_node(ctx, N2)
+    add_node(ctx, N3, alive=False)
+    membership.on_register(ctx, evolve(REGISTER, over=over))
+    record = Node(N1, "node/new", "new", 51, 90, (STORE,), True, bool(over), 7, 8, "h")
+    assert (ctx.state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)])
+    assert ctx.send == [
+        *[Send("node/n2", orders.PeerGone(4, 2, N1, 3))] * bool(n1),
+        Send("node/new", orders.Registered(4, 2, N1, "new", 51, 3_000)),
+    ]
+    state = ctx.state
+    assert (state.links, state.numbers, state.futile_visits) == (
+        {N1: NodeLink(0, NOW, False, MEMORY)},
+        {},
+        {},
+    )
+    assert state.node_due[N1] == state.alarm_at == NOW + 3_000
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_registration_waits_while_old_copies_are_processed(is_forgotten):
+    ctx = make_directory({"alive": False, "boot": "forgotten" if is_forgotten else "new"})
+    if not is_forgotten:
+        ctx.state.expiring_nodes[N1] = NO_COPY
+    membership.on_register(ctx, REGISTER)
+    assert (ctx.send, ctx.persist, ctx.state.counters) == ([], [], {"registrations_put_off": 1})
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {},
+        {"address": "node/new"},
+        {"capacity": 2},
+        {"capacity": 1},
+        {"stores": (STORE,)},
+        {"group_slots": 7},
+    ],
+)
+def test_repeated_registration_updates_only_what_changed(change):
+    ctx = make_directory({})
+    group = add_group(ctx, "A")
+    state = ctx.state
+    state.copies_at[N1] = {CopyId(0, 5, 0): group}
+    state.routes[group] = None
+    state.used[N1] = 2
+    state.shrunk[N1] = None
+    record = evolve(state.nodes[N1], **change)
+    membership.on_register(ctx, evolve(Register(N1, "boot", "node/n1", 100), **change))
+    assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)] * bool(change))
+    assert ctx.send == [Send(record.address, orders.Registered(4, 2, N1, "boot", 3, 3_000))]
+    assert (group in state.routes, N1 in state.shrunk) == (
+        "address" not in change,
+        record.capacity == 1,
+    )
+
+
+def test_empty_node_without_capacity_is_not_overfull():
+    ctx = make_directory()
+    membership.on_register(ctx, evolve(REGISTER, capacity=0))
+    assert ctx.state.shrunk == {}
+
+
+@pytest.mark.parametrize(
+    ("alive", "over", "late_ms", "lease"),
+    [
+        (True, 3, 0, ("node/n1", NOW + 70 - 3_000, 3_000, 70)),
+        (True, 0, 71, ("node/n1", NOW + 70 - 3_000, 3_000, 0)),
+        (False, 2, 0, ()),
+    ],
+)
+def test_name_conflict_describes_the_holders_lease(alive, over, late_ms, lease):
+    ctx = make_directory({"alive": alive})
+    ctx.now += late_ms
+    membership.on_register(ctx, evolve(REGISTER, over=over))
+    assert ctx.send == [Send("node/new", orders.NameTaken(4, 2, N1, "new", 3, *lease))]
+    assert (ctx.persist, ctx.state.counters) == ([], {"names_taken": 1})
+
+
+@pytest.mark.parametrize(("cluster", "counters"), [("", {}), ("y", {"other_clusters": 1})])
+def test_cluster_id_comes_with_the_marked_and_used_locations(cluster, counters):
+    ctx = make_directory({"stores": ("s2",)})
+    set_cluster(ctx, "x")
+    ctx.state.marks |= {N1: Mark(""), STORE: Mark("x"), N2: Mark("x")}
+    membership.on_register(ctx, evolve(REGISTER, stores=(STORE, "s2"), cluster=cluster))
+    assert ctx.send == [
+        Send("node/new", orders.OtherCluster(4, 2, N1, "new", "x", (STORE,), (N1, "s2")))
+    ]
+    assert (ctx.persist, ctx.state.counters) == ([], counters)
+
+
+@pytest.mark.parametrize(
+    ("known", "tiers", "written"),
+    [
+        ({}, MEMORY, {N1: "", STORE: "x"}),
+        ({}, DISK, {N1: "x", STORE: "x"}),
+        ({N1: "", STORE: "x"}, MEMORY, {}),
+        ({N1: "", STORE: "x"}, DISK, {N1: "x"}),
+        ({N1: "x", STORE: "x"}, MEMORY, {}),
+    ],
+)
+def test_marks_are_written_once_and_never_cleared(known, tiers, written):
+    ctx = make_directory({})
+    set_cluster(ctx, "x")
+    ctx.state.marks |= {name: Mark(cluster) for name, cluster in known.items()}
+    membership.on_register(ctx, evolve(REGISTER, boot="boot", tiers=tiers, cluster="x"))
+    assert ctx.persist[:-1] == [
+        (effects.MARKS, name, Mark(cluster)) for name, cluster in written.items()
+    ]
+
+
+@pytest.mark.parametrize(
+    ("n1", "incarnation", "address", "sent"),
+    [
+        (None, 3, "", []),
+        (None, 3, "node/x", [Send("node/x", orders.RegisterAgain(4, 2, 3))]),
+        ({}, 2, "", [Send("node/n1", orders.FencedOff(4, 2, 2, "boot"))]),
+        ({}, 2, "node/x", [Send("node/x", orders.FencedOff(4, 2, 2, "boot"))]),
+        ({}, 4, "", [Send("node/n1", orders.RegisterAgain(4, 2, 4))]),
+        ({"alive": False}, 2, "", [Send("node/n1", orders.RegisterAgain(4, 2, 2))]),
+        ({"alive": False}, 3, "", [Send("node/n1", orders.RegisterAgain(4, 2, 3))]),
+    ],
+)
+def test_other_incarnation_is_fenced_only_if_a_live_one_replaced_it(n1, incarnation, address, sent):
+    ctx = make_directory(n1)
+    membership.apply_heartbeat(ctx, evolve(HEARTBEAT, incarnation=incarnation, address=address))
+    assert (ctx.send, ctx.state.counters) == (sent, {"stale_reports": 1})
+    assert membership.find_live_node(ctx, N1, incarnation) is None

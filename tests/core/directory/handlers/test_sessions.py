@@ -5,9 +5,12 @@ See "Exactly-once, ordered commands" in protocol.md.
 
 from __future__ import annotations
 
-import pytest
+from typing import Any
 
-from pinfold.core import commands as commands
+import pytest
+from attrs import evolve
+
+from pinfold.core import commands, effects
 from pinfold.core.answers import (
     Answered,
     BatchAnswer,
@@ -18,9 +21,135 @@ from pinfold.core.answers import (
     Refused,
     SessionClosed,
     SessionOpened,
+    SessionTaken,
 )
-from pinfold.core.ids import NO_COPY, HoldId, SessionId, State
+from pinfold.core.commands import (
+    Batch,
+    Cancel,
+    CloseSession,
+    KeepAlive,
+    OpenSession,
+    Pin,
+    PinPrefix,
+    Unpin,
+)
+from pinfold.core.directory.handlers import sessions
+from pinfold.core.directory.records import holds
+from pinfold.core.ids import NO_COPY, HoldId, Peer, Reason, SessionId, State, session_id
+from tests.support.bare_directory import NOW
 from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of, make_spec
+from tests.support.staged_directory import StagedDirectory, summarize
+
+OTHER = Peer("client/b")
+
+
+def test_holds_of_an_ended_session_are_released_in_batches_of_pins() -> None:
+    d = StagedDirectory(housekeeping_items=2)
+    a = d.add("a")
+    d.add("x")
+    d.execute(Batch((PinPrefix((a, a)), Pin(a), Pin(a), Pin(a))))
+    d.report_copy_lost(d.state.holds[d.pin("x")].copy)
+    ctx = d.context()
+    state = d.state
+    assert (sessions.end_session(ctx, d.session), state.holding) == (5, {d.session: 4})
+    assert (state.alarm_at, state.counters) == (NOW, {"sessions_ended": 1})
+    assert holds.find_ended_sessions_with_holds(state) == state.orphaned_owners == {d.session: None}
+    holds.release_orphaned_holds(ctx, d.session)
+    assert (state.holding, state.orphaned_owners) == ({}, {})
+
+
+@pytest.mark.parametrize(
+    ("event", "reason", "check"),
+    [
+        (OpenSession(OTHER, "t", lease_ms=99), "BadRequest", "session_lease_ms"),
+        (OpenSession(OTHER, "t", lease_ms=600_001), "BadRequest", "session_lease_ms"),
+        (OpenSession(OTHER, "", "n"), "BadRequest", "name_chars_max"),
+        (OpenSession(OTHER, "t" * 256, "n"), "BadRequest", "name_chars_max"),
+        (OpenSession(OTHER, "t", "n" * 256), "BadRequest", "name_chars_max"),
+        (OpenSession(OTHER, "t" * 255, "n", 100, SessionId(99)), "", ""),
+        (OpenSession(OTHER, "t", "n", 600_000, SessionId(99)), "", ""),
+        (OpenSession(OTHER, "t", "n", join=True), "Overloaded", "sessions_max"),
+        (OpenSession(OTHER, "t", "m"), "Overloaded", "sessions_max"),
+        (OpenSession(CLIENT, "t", "n"), "Overloaded", "client_sessions_max"),
+        (KeepAlive(OTHER, "t", SessionId(1)), "SessionEnded", "session_live"),
+        (KeepAlive(CLIENT, "t", session_id(1, 1)), "WrongShard", "own_shard"),
+        (CloseSession(CLIENT, "t", session_id(1, 1)), "WrongShard", "own_shard"),
+    ],
+)
+def test_session_request_is_refused_at_its_limits(event: Any, reason: str, check: str) -> None:
+    d = StagedDirectory(sessions_max=2, client_sessions_max=2)
+    d.open_session("n")
+    answer = d.send_request(event)
+    assert summarize(answer) == ((reason, check, 0) if reason else None)
+    assert not reason or answer.revision == d.state.meta.revision
+
+
+@pytest.mark.parametrize(("everything", "released"), [(False, 2), (True, 3)])
+def test_closing_one_of_several_sessions_releases_its_live_holds(
+    everything: bool, released: int
+) -> None:
+    d = StagedDirectory()
+    a = d.add("a")
+    d.add("x")
+    first = d.open_session("n")
+    second = d.send_request(OpenSession(CLIENT, "second", "n", join=True)).session
+    assert d.send_request(OpenSession(OTHER, "t", "n", over=first)) == SessionTaken(second)
+    d.pin("a", first)
+    d.execute(PinPrefix((a, a)), second)
+    lost = d.pin("x", second)
+    d.report_copy_lost(d.state.holds[lost].copy)
+    d.execute(Unpin(lost), first)
+    again = d.execute(Unpin(lost), first).refusal
+    assert (again.reason, again.check, again.holder) == ("AlreadyDone", "hold_live", str(lost))
+    for session, told in ((first, ()), (second, (lost,))):
+        assert d.send_request(KeepAlive(CLIENT, "k", session)) == KeptAlive(session, 10_000, told)
+    assert d.send_request(CloseSession(CLIENT, "c", second, everything)) == SessionClosed(
+        second, released
+    )
+    assert d.state.holding.get("n", 0) == 3 - released
+
+
+def test_ended_session_deletes_its_responses_and_aborts_its_writes() -> None:
+    d = StagedDirectory()
+    d.create("a")
+    d.create("b")
+    d.send_command(d.next_command(Cancel(), low=2))
+    ctx = d.context()
+    sessions.end_session(ctx, d.session)
+    deleted = [key for table, key, value in ctx.persist if table == effects.ANSWERS and not value]
+    assert (deleted, d.state.answers, d.state.session_due) == (
+        [(d.session, 2), (d.session, 3)],
+        {},
+        {},
+    )
+    assert [d.get_group(name).reason for name in "ab"] == [Reason.WRITE_ENDED] * 2
+
+
+@pytest.mark.parametrize(
+    ("sequence", "low", "refusal"),
+    [
+        (1, 1, ("AlreadyDone", "acknowledged", 0)),
+        (3, 0, ("BadRequest", "low", 0)),
+        (3, 4, ("BadRequest", "low", 0)),
+        (3, 1, None),
+        (4, 1, ("WindowFull", "window", 20)),
+        (4, 2, ("Early", "in_order", 20)),
+    ],
+)
+def test_command_out_of_sequence_is_refused_and_counted(
+    sequence: int, low: int, refusal: Any
+) -> None:
+    d = StagedDirectory(window=3)
+    d.execute(Cancel())
+    d.execute(Cancel())
+    command = evolve(d.next_command(Cancel()), sequence=sequence, low=low)
+    assert summarize(sessions.check_sequence(d.context(), command)) == refusal
+    answers = [reply.message.answer for reply in d.step(command).reply]
+    is_told = sequence > 1
+    assert [(summarize(each), each.revision) for each in answers] == [
+        (refusal, d.state.meta.revision)
+    ] * is_told
+    assert d.state.counters == ({f"refused_{refusal[0]}": 1} if refusal and is_told else {})
 
 
 @pytest.fixture(name="world")

@@ -5,14 +5,20 @@ See Holds and Bounded work in protocol.md.
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from pinfold.core import commands as commands
-from pinfold.core import orders
+from pinfold.core import commands, orders
 from pinfold.core.answers import Awaited, DrainAccepted, Refused, Told
-from pinfold.core.ids import NO_COPY, NodeName, Reason, Role, State
+from pinfold.core.commands import Evict
+from pinfold.core.directory.policy import draining
+from pinfold.core.ids import NO_COPY, REPLICA, Cause, GroupId, NodeName, Reason, Role, State
+from pinfold.core.reports import Part
 from pinfold.loops.stats import DirectoryStats
-from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness, group_id_of
+from tests.support.bare_directory import NOW
+from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness, group_id_of
+from tests.support.staged_directory import StagedDirectory
 
 
 @pytest.fixture(name="world")
@@ -163,3 +169,155 @@ def test_drain_keeps_last_readable_replica_until_owner_returns() -> None:
     world.register(N1, boot="b2")
     world.advance(2_000)
     assert world.role_of(replica) is Role.RETIRING
+
+
+def drain(d: StagedDirectory, **config: Any) -> None:
+    d.change_node(N1, draining=True)
+    draining.advance_drain(d.context(**config), d.state.nodes[N1])
+
+
+@pytest.mark.parametrize(
+    ("node", "visits", "moves_max", "expected"),
+    [
+        ({}, 1, 2, True),
+        ({}, 2, 2, False),
+        ({}, 0, 1, False),
+        ({"alive": False}, 0, 2, False),
+        ({"draining": False}, 0, 2, False),
+    ],
+)
+def test_drain_has_work_until_all_copies_are_examined(
+    node: dict[str, bool], visits: int, moves_max: int, expected: bool
+) -> None:
+    d = StagedDirectory(drain_moves_max=moves_max)
+    d.fill("ab")
+    d.start_move("a")
+    d.change_node(N1, **{"draining": True, **node})
+    d.state.futile_visits = {N1: visits} if visits else {}
+    assert draining.has_drain_work(d.state, d.config, d.state.nodes[N1]) is expected
+
+
+def test_drain_resumes_after_its_last_copy_and_wraps_around() -> None:
+    d = StagedDirectory(housekeeping_items=3)
+    d.fill("abcde")
+    copies = list(d.state.copies_at[N1])
+    d.state.drain_after[N1] = copies[3]
+    drain(d)
+    assert d.incoming() == dict.fromkeys("abe", N2)
+    assert (d.state.drain_after, d.state.futile_visits) == ({N1: copies[1]}, {N1: 3})
+    assert d.get_group("a").cause is Cause.DRAIN
+
+
+@pytest.mark.parametrize(("batch", "evicted"), [(2, "ab"), (9, "abc")])
+def test_groups_colder_than_the_targets_are_evicted_in_batches(batch: int, evicted: str) -> None:
+    d = StagedDirectory(capacity=4, high=1_000, housekeeping_items=batch)
+    d.fill("abc")
+    d.fill("wxyz", N2)
+    drain(d)
+    assert (d.evicted(), d.incoming()) == (evicted, {})
+
+
+def test_drain_waits_while_the_target_frees_a_colder_group() -> None:
+    d = StagedDirectory(capacity=2, high=1_000)
+    d.fill("xy", N2)
+    d.fill("ab")
+    drain(d)
+    assert (d.evicted(), d.incoming()) == ("x", {})
+    assert (d.state.futile_visits, d.state.drain_after) == ({N1: 2}, {})
+
+
+@pytest.mark.parametrize(
+    ("fields", "evicted"),
+    [({"move_after": NOW}, "x"), ({"move_after": NOW + 1}, ""), ({"leaving": True}, "")],
+)
+def test_no_room_is_made_for_a_group_that_cannot_move(fields: dict[str, Any], evicted: str) -> None:
+    d = StagedDirectory(capacity=1, high=1_000)
+    d.add("x", N2)
+    d.add("a")
+    d.change_group("a", **fields)
+    drain(d)
+    assert (d.evicted(), d.incoming()) == (evicted, {})
+
+
+@pytest.mark.parametrize(
+    ("used", "failing", "target"),
+    [
+        (7, (), N2),
+        (8, (), STORE),
+        (8, (Part.STORE,), N2),
+        (7, (Part.PEER,), STORE),
+        (7, (Part.PEER, Part.STORE), N2),
+        (8, (Part.PEER, Part.STORE), STORE),
+    ],
+)
+def test_drain_prefers_a_reachable_node_below_its_watermark(
+    used: int, failing: tuple[Part, ...], target: NodeName
+) -> None:
+    d = StagedDirectory(capacity=10, stores=1, high=800)
+    d.add("a")
+    d.add("x", N2, slots=used)
+    d.pin("x")
+    if Part.STORE in failing:
+        d.fail(N1, Part.STORE, STORE)
+    if Part.PEER in failing:
+        d.fail(N2, Part.PEER, "node/n1")
+    drain(d)
+    assert d.incoming() == {"a": target}
+
+
+def test_drained_group_follows_its_parent() -> None:
+    d = StagedDirectory(N1, N2, N3)
+    d.add("a", parent=d.add("p", N3))
+    drain(d)
+    assert d.incoming() == {"a": N3}
+
+
+def test_group_without_target_is_evicted_once_unheld() -> None:
+    d = StagedDirectory(N1)
+    d.fill("abc")
+    d.pin("b")
+    d.pin("c")
+    d.execute(Evict(d.ids["c"], wait=True))
+    version = d.get_group("c").version
+    drain(d)
+    assert (d.evicted(), d.state.counters) == ("a", {"evictions": 1})
+    assert (d.get_group("a").reason, d.get_group("b").leaving) == (Reason.DRAINED, True)
+    assert d.get_group("c").version == version
+
+
+@pytest.mark.parametrize(
+    ("node", "evicted"), [({}, ""), ({"alive": False}, "a"), ({"draining": True}, "a")]
+)
+def test_drain_waits_only_for_a_node_in_service(node: dict[str, bool], evicted: str) -> None:
+    d = StagedDirectory()
+    d.add("a")
+    d.change_link(N2, ready=False)
+    d.change_node(N2, **node)
+    drain(d)
+    assert (d.evicted(), bool(d.state.drain_after)) == (evicted, bool(evicted))
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "dropped", "continues"),
+    [
+        ("", True, True),
+        ("absent owner", False, True),
+        ("recovering", False, True),
+        ("repair", False, True),
+        ("blocked", False, False),
+    ],
+)
+def test_replica_on_a_draining_node_is_dropped_when_safe(
+    obstacle: str, dropped: bool, continues: bool
+) -> None:
+    d = StagedDirectory(N1, N2, N3, drain_moves_max=1)
+    d.add("a", N2, N1, copies=0 if obstacle in ("", "absent owner") else 2)
+    d.change_copy("a", 0, absent=obstacle == "absent owner")
+    d.change_link(N3, ready=obstacle != "recovering")
+    if obstacle == "blocked":
+        d.state.repairing[GroupId(b"x")] = NO_COPY
+    drain(d)
+    assert (d.nodes_of("a", REPLICA), bool(d.state.drain_after)) == (
+        [] if dropped else [N1],
+        continues,
+    )

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from pinfold.core import commands as commands
-from pinfold.core import orders
+from pinfold.core import commands, orders
 from pinfold.core.answers import Refused
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction
 from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
-from pinfold.core.ids import NodeName, Reason, Role, State
-from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of, make_spec
-
-
-def list_evicted_group_names(world: DirectoryHarness, names: str) -> str:
-    """Return those of the one-letter group `names` that are no longer LOCAL."""
-    return "".join(name for name in names if not world.is_in_state(name, State.LOCAL))
+from pinfold.core.directory.state import InventoryComparison, MissedChunk
+from pinfold.core.ids import REPLICA, NodeName, Role, State
+from tests.support.bare_directory import NO_ALARM, NOW
+from tests.support.directory_eviction import TEN, list_evicted_group_names, make_full
+from tests.support.directory_harness import (
+    N1,
+    N2,
+    N3,
+    STORE,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
+from tests.support.staged_directory import StagedDirectory, sized_spec
 
 
 def test_coldest_groups_are_evicted_down_to_low_watermark() -> None:
@@ -171,78 +179,6 @@ def test_each_eviction_policy_picks_its_expected_victim(policy: str, victim: str
     assert evicted == [victim]
 
 
-def test_victims_spill_to_shared_store_when_enabled() -> None:
-    world = DirectoryHarness(N1, capacity=4, stores=1, spill=True, high=700, low=500)
-    copies = {name: world.put(name) for name in "ABC"}
-    world.tick()
-    assert [order.source_copy for order in world.sent_orders(orders.Spill, N1)] == [copies["A"]]
-    world.report_copy_done(world.get_group("A").target)
-    assert world.is_in_state("A", State.REMOTE)
-    world.put("D")
-    world.advance(600)
-    world.tick()
-    assert list_group_names_in_state(world, State.LOCAL) == "BCD", (
-        "the store is full, and no client needs space"
-    )
-    world.expect_refusal(commands.Create(make_spec("E", 2), N1), "NoSpace")
-    world.tick()
-    assert list_group_names_in_state(world, State.EVICTING) == "AB", (
-        "A is evicted from the store, and B to free space for E"
-    )
-
-
-def list_group_names_in_state(world: DirectoryHarness, state: State) -> str:
-    return "".join(name for name in "ABCDEFGHIJ" if world.is_in_state(name, state))
-
-
-def test_eviction_waits_while_concurrent_spills_are_at_limit() -> None:
-    world = DirectoryHarness(
-        N1, capacity=10, stores=10, spill=True, high=900, low=300, spill_moves_max=2
-    )
-    for name in "ABCDEFGHIJ":
-        world.put(name)
-    world.tick()
-    assert (
-        list_group_names_in_state(world, State.MIGRATING_OUT),
-        list_group_names_in_state(world, State.LOCAL),
-    ) == ("AB", "CDEFGHIJ")
-    world.advance(600)
-    assert (
-        list_group_names_in_state(world, State.MIGRATING_OUT),
-        list_group_names_in_state(world, State.LOCAL),
-    ) == ("AB", "CDEFGHIJ"), "victims beyond the spill limit must wait"
-    for name in "AB":
-        [copy] = [copy.id for copy in world.state.copies[group_id_of(name)] if copy.node == N1]
-        world.report_copy_done(world.get_group(name).target)
-        world.advance(600)
-        world.report_freed(copy)
-    assert list_group_names_in_state(world, State.REMOTE) == "AB"
-    assert list_group_names_in_state(world, State.EVICTING) == ""
-
-
-def test_create_that_needs_space_evicts_groups_if_spills_are_at_limit() -> None:
-    world = DirectoryHarness(
-        N1, capacity=10, stores=10, spill=True, high=1000, low=900, spill_moves_max=2
-    )
-    for name in "ABCDEFGHIJ":
-        world.put(name)
-    world.expect_refusal(commands.Create(make_spec("K", 5), N1), "NoSpace")
-    world.tick()
-    assert list_group_names_in_state(world, State.MIGRATING_OUT) == "AB"
-    assert list_group_names_in_state(world, State.EVICTING) == "CDE"
-
-
-def test_full_shared_store_evicts_groups() -> None:
-    world = DirectoryHarness(N1, stores=2, high=900, low=500)
-    for name in "AB":
-        world.put(name)
-        world.move_and_commit(name, STORE)
-    world.tick()
-    assert world.get_group("A").state is State.EVICTING
-    assert world.get_group("A").reason is Reason.EVICTED
-    assert world.is_in_state("B", State.REMOTE)
-
-
 def test_nothing_is_evicted_unless_enough_can_be_freed() -> None:
     world = DirectoryHarness(N1, capacity=6, high=1000, low=1000)
     for name in "ABCDEF":
@@ -379,27 +315,6 @@ def test_eviction_that_is_no_longer_needed_stops_requesting_ticks(end: str) -> N
     assert world.ready.alarm > world.now
 
 
-def test_directory_does_not_busy_poll_while_spills_are_pending() -> None:
-    world = DirectoryHarness(
-        N1,
-        capacity=40,
-        stores=40,
-        spill=True,
-        high=900,
-        low=300,
-        spill_moves_max=2,
-        housekeeping_items=1,
-    )
-    names = [f"g{number:02}" for number in range(38)]
-    for name in names:
-        world.put(name)
-    for _ in range(5):
-        world.tick()
-    assert world.state.evicting_to_low == {N1: False}
-    assert world.ready.alarm is not None
-    assert world.ready.alarm > world.now
-
-
 def test_pinned_groups_are_not_reexamined_until_released() -> None:
     """Repeated creates on a full node of pinned groups must not rescan those groups."""
     world = DirectoryHarness(N1, capacity=40, high=1000, low=1000, housekeeping_items=2)
@@ -431,30 +346,6 @@ def test_eviction_succeeds_on_retry_after_unpin() -> None:
     assert world.is_in_state("A", State.EVICTING, 2)
 
 
-def test_record_limit_evicts_least_recently_used_unheld_group() -> None:
-    world = DirectoryHarness(N1, N2, groups_max=4)
-    copies = {name: world.put(name) for name in "ABCD"}
-    world.pin("A")
-    world.expect_refusal(commands.Create(make_spec("E"), N1), "TooManyRecords")
-    world.tick()
-    assert list_evicted_group_names(world, "ABCD") == "B"
-    world.report_freed(copies["B"])
-    world.tick()
-    world.create("E")
-
-
-def test_record_limit_eviction_skips_unreachable_node() -> None:
-    world = DirectoryHarness(N1, N2, groups_max=8)
-    for name in "ABCDE":
-        world.put(name, N1)
-    world.expire_node_lease(N1)
-    for name in "FGH":
-        world.put(name, N2)
-    world.expect_refusal(commands.Create(make_spec("I"), N2), "TooManyRecords")
-    world.tick()
-    assert list_evicted_group_names(world, "ABCDEFGH") == "F"
-
-
 def test_futile_eviction_requests_no_tick() -> None:
     """Otherwise background work that waits for space would make the directory spin."""
     world = DirectoryHarness(N1, capacity=2, high=1000, low=1000)
@@ -465,3 +356,159 @@ def test_futile_eviction_requests_no_tick() -> None:
     eviction.evict_to_fit(ctx, N1, 2)
     assert not any(world.state.evicting_to_low.values())
     assert world.state.alarm_at > ctx.now
+
+
+def test_live_nodes_are_listed_by_name_before_stores() -> None:
+    d = StagedDirectory(N3, N2, N1, stores=1)
+    d.change_node(N2, alive=False)
+    assert eviction.list_live_locations(d.context()) == [N1, N3, STORE]
+
+
+@pytest.mark.parametrize(
+    ("names", "held", "batch", "blocked"),
+    [("abc", "abc", 9, True), ("ab", "ab", 9, False), (TEN, "", 1, False)],
+)
+def test_only_holds_block_eviction(names: str, held: str, batch: int, blocked: bool) -> None:
+    d = make_full(names, high=200, low=200, housekeeping_items=batch)
+    for name in held:
+        d.pin(name)
+    eviction.run_eviction(d.context())
+    assert d.state.eviction_blocked is blocked
+
+
+@pytest.mark.parametrize(
+    ("names", "claimed", "slots", "batch", "fits", "evicted", "more"),
+    [
+        (TEN[:8], 0, 0, 9, True, "", False),
+        (TEN[:9], 0, 0, 9, True, "abcd", False),
+        (TEN[:8], 1, 0, 9, True, "abcd", False),
+        (TEN, 0, 0, 2, True, "ab", True),
+        (TEN, 0, 3, 2, True, "abc", True),
+        (TEN, 0, 10, 2, True, TEN, False),
+        (TEN, 0, 11, 2, False, "", False),
+    ],
+)
+def test_eviction_at_a_node(
+    names: str, claimed: int, slots: int, batch: int, fits: bool, evicted: str, more: bool
+) -> None:
+    d = make_full(names, housekeeping_items=batch)
+    d.state.claimed[N1] = claimed
+    assert (eviction._evict_at_location(d.context(), N1, slots), d.evicted()) == (fits, evicted)
+    assert d.state.evicting_to_low == ({N1: True} if more else {})
+
+
+def test_started_eviction_continues_below_the_high_watermark() -> None:
+    d = make_full(TEN[:7])
+    d.state.evicting_to_low[N1] = True
+    eviction.run_eviction(d.context())
+    assert (d.evicted(), d.state.evicting_to_low) == ("ab", {})
+
+
+@pytest.mark.parametrize(("slots", "evicted"), [(0, ""), (1, "j"), (2, "ij")])
+def test_group_with_children_is_evicted_only_for_a_writer(slots: int, evicted: str) -> None:
+    for evict in (eviction._evict_at_location, eviction.evict_to_fit):
+        d = make_full()
+        d.state.extending = dict.fromkeys(d.ids.values(), 1)
+        evict(d.context(), N1, slots)
+        assert d.evicted() == evicted
+
+
+@pytest.mark.parametrize(("ready", "evicted"), [(False, ""), (True, "abcde")])
+def test_returning_node_evicts_after_its_inventory(ready: bool, evicted: str) -> None:
+    d = make_full()
+    d.state.comparing[N1] = InventoryComparison(1, 1, True, ())
+    d.change_link(N1, ready=ready)
+    assert (eviction._evict_at_location(d.context(), N1, 0), d.evicted()) == (ready, evicted)
+
+
+def test_shrunk_node_evicts_one_batch_even_for_a_writer() -> None:
+    d = make_full(housekeeping_items=2)
+    d.change_node(N1, capacity=4)
+    d.state.shrunk[N1] = None
+    assert (eviction._evict_at_location(d.context(), N1, 1), d.evicted()) == (True, "ab")
+
+
+@pytest.mark.parametrize(
+    ("used", "slots", "config", "evicted"),
+    [
+        (7, 1, {}, ""),
+        (8, 1, {}, "a"),
+        (9, 1, {}, "a"),  # a put evicts no more than its own size
+        (7, 3, {}, "ab"),
+        (8, 2, {"housekeeping_items": 1}, "a"),
+        (10, 3, {"housekeeping_items": 1}, "abc"),
+        (9, 1, {"spill": True}, ""),
+        (9, 3, {"spill": True}, "ab"),
+    ],
+)
+def test_put_evicts_to_stay_below_the_high_watermark(
+    used: int, slots: int, config: dict[str, Any], evicted: str
+) -> None:
+    d = make_full(TEN[:used], stores=10, **config)
+    eviction.evict_to_fit(d.context(), N1, slots)
+    assert d.evicted() == evicted
+    expected = ({N1: True}, NOW) if evicted else ({}, NO_ALARM)
+    assert (d.state.evicting_to_low, d.state.alarm_at) == expected
+
+
+@pytest.mark.parametrize(("copies", "evicted"), [(0, ""), (2, "a")])
+def test_only_a_spare_replica_is_evicted_alone(copies: int, evicted: str) -> None:
+    d = StagedDirectory()
+    d.add("a", N1, N2, copies=copies)
+    ctx = d.context()
+    assert eviction.evict_least_valuable(ctx, N2)
+    assert (d.evicted(), d.nodes_of("a", REPLICA)) == (evicted, [])
+    assert not eviction.evict_least_valuable(ctx, N2)
+
+
+def test_pinned_group_is_not_evicted() -> None:
+    d = make_full("a")
+    d.pin("a")
+    assert not eviction._evict_victim(d.context(), d.get_group("a"), N1)
+    assert d.state.counters == {}
+
+
+@pytest.mark.parametrize(
+    ("position", "touch", "config", "refused"),
+    [
+        (10, 0, {}, True),
+        (9, 0, {}, False),  # ten chunks fit below the low watermarks of both nodes
+        (10, 1, {}, False),  # the oldest group was not used after the lookup
+        (10, 0, {"spill": True}, False),
+        (10, 0, {"high": 1_000}, False),
+        (4, 0, {"quotas": (("t", 5),)}, True),
+        (3, 0, {"quotas": (("t", 5),)}, False),
+        (0, 0, {"quotas": (("t", 1),)}, False),
+        (4, 1, {"quotas": (("t", 5),)}, False),
+    ],
+)
+def test_chunk_is_refused_if_only_its_own_prompt_could_make_room(
+    position: int, touch: int, config: dict[str, Any], refused: bool
+) -> None:
+    d = make_full(TEN[:9], stores=10)
+    d.add("x", N2, slots=8)
+    d.register(N3, ready=False)
+    spec = sized_spec("new")
+    oldest = d.state.access[d.ids["a"]].touch
+    d.state.announced[spec.group] = MissedChunk(oldest - 1 + touch, 0, position, 0, 0, 0)
+    assert eviction.would_chunk_evict_its_prompt_prefix(d.context(**config), spec) is refused
+
+
+def test_gap_spreads_down_a_chain_one_batch_per_tick() -> None:
+    d = make_full("abcde", chain=True, housekeeping_items=2)
+    ctx = d.context()
+    eviction._evict_whole_group(ctx, d.get_group("a"))
+    eviction.run_eviction(ctx)
+    assert list(d.state.unreachable) == [d.ids["b"], d.ids["c"]]
+    assert d.state.chain_checks == {d.ids["d"]: False}
+
+
+def test_refused_put_evicts_only_at_the_first_node_that_can_make_room() -> None:
+    d = StagedDirectory(N1, N2, N3, capacity=1, high=1_000)
+    for name, node in zip("abc", (N1, N2, N3), strict=True):
+        d.add(name, node)
+    d.pin("a")
+    ctx = d.context()
+    d.state.pressure[N1, N2, N3] = 1
+    eviction.run_eviction(ctx)
+    assert (d.evicted(), d.state.counters) == ("b", {"evictions": 1})

@@ -12,6 +12,61 @@ from pinfold.core.ids import NodeName
 from tests.support.placement import place_copy
 
 
+@pytest.mark.parametrize(("capacity", "used", "ppm"), [(3, 2, 666_666), (1, 0, 0), (0, 0, 10**6)])
+def test_utilization_is_in_parts_per_million(capacity, used, ppm):
+    node = CandidateNode("a", capacity, used)
+    assert node.utilization_ppm == ppm
+    assert [node.can_accept_copy(capacity - used + more) for more in (0, 1)] == [True, False]
+
+
+def choose_in_turn(policy, *nodes, prefer=()):
+    """Return the names of the nodes that three consecutive placements choose."""
+    views = [CandidateNode(name, 100, **fields) for name, fields in zip("abc", nodes, strict=False)]
+    return "".join(PLACEMENTS[policy](views, number, prefer).node for number in (3, 4, 5))
+
+
+FULL = {"full": True}
+
+
+@pytest.mark.parametrize("policy", ["affinity", "least_loaded", "locality", "cost"])
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        (({}, {}, {}), "aaa"),
+        (({"used": 2}, {"used": 1, "victim": 9}), "bbb"),
+        (({"coming": 15}, {"used": 1}), "aaa"),
+        (({"coming": 16}, {"used": 1}), "bbb"),
+        ((FULL, {"used": 99}), "bbb"),
+        ((FULL | {"used": 1}, FULL | {"used": 3}, FULL | {"used": 2}), "abc"),
+    ],
+)
+def test_least_loaded_node_wins_and_full_nodes_take_turns(policy, nodes, expected):
+    assert choose_in_turn(policy, *nodes) == expected
+
+
+def test_affinity_prefers_free_space_and_then_the_coldest_victim():
+    assert choose_in_turn("affinity", FULL, {"coming": 16}) == "bbb"
+    assert choose_in_turn("least_loaded", FULL, {"coming": 16}) == "aaa"
+    assert choose_in_turn("affinity", FULL | {"victim": 2}, FULL | {"victim": 1}) == "bbb"
+
+
+def test_locality_prefers_the_first_listed_node_and_then_the_nearest():
+    assert choose_in_turn("locality", {}, {}, {}, prefer=("x", "c", "b")) == "ccc"
+    assert choose_in_turn("locality", {}, {"locality": 1, "used": 9}) == "bbb"
+    assert choose_in_turn("round_robin", {}, {}, {}) == "abc"
+
+
+@pytest.mark.parametrize("count", range(2, 12))
+def test_power_of_two_draws_two_distinct_nodes_from_the_halves_of_the_hash(count):
+    """SplitMix64's first output for seed 0 is 0xE220A839_7B1DCDAF."""
+    views = [CandidateNode(str(number), 1, full=True) for number in range(count)]
+    first = views[0xE220A839 % count]
+    second = [view for view in views if view is not first][0x7B1DCDAF % (count - 1)]
+    assert PLACEMENTS["power_of_two"](views, 0, ()) is first
+    second.full = False
+    assert PLACEMENTS["power_of_two"](views, 0, ()) is second
+
+
 def make_node_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> CandidateNode:
     return CandidateNode(NodeName(node), capacity, used, **fields)
 

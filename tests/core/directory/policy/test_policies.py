@@ -317,3 +317,70 @@ def test_stopping_node_gets_one_eviction_per_request_and_no_new_groups() -> None
         world.step(beat)
         assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
     assert not can_accept_copies(StepContext(world.state, world.config, 0), N1)
+
+
+@pytest.mark.parametrize(
+    ("policy", "score"),
+    [
+        ("adaptive", (40, 7)),
+        ("lru", (7,)),
+        ("lfu", (3, 7)),
+        ("fifo", (5, 7)),
+        ("ttl", (1, 7)),
+        ("cost", (-(2 * 2 + 3 * 10 + 5 * 14 - 7 * 12 - 11 * 13 - 13 * 15), 7)),
+    ],
+)
+def test_each_policy_scores_by_its_own_statistics(policy, score):
+    candidate = Candidate(b"a", 2, 7, 100, 3, 5, 11, 12, 13, 14, 15, value=40)
+    assert POLICIES[policy](candidate, 110, Weights(2, 3, 5, 7, 11, 13)) == score
+
+
+@pytest.mark.parametrize(("ttl_ms", "now", "rank"), [(1, 100, 1), (1, 101, 0), (0, 101, 1)])
+def test_group_expires_exactly_at_its_ttl(ttl_ms, now, rank):
+    assert POLICIES["ttl"](Candidate(b"a", 1, 7, 100, ttl_ms=ttl_ms), now, Weights()) == (rank, 7)
+
+
+@pytest.mark.parametrize(("need", "victims"), [(0, ""), (1, "c"), (2, "c"), (3, "cb"), (9, "cbda")])
+def test_freed_parent_competes_with_the_remaining_leaves(need, victims):
+    candidates = [
+        Candidate(b"a", 2, 1, children=2),
+        Candidate(b"d", 2, 4, parent=b"a"),
+        Candidate(b"b", 2, 2, children=1, parent=b"a"),
+        Candidate(b"c", 2, 3, parent=b"b"),
+    ]
+    picked = pick_victims(candidates, need, POLICIES["cost"], Weights(), 0)
+    assert b"".join(picked).decode() == victims
+
+
+def test_groups_with_children_go_by_score_once_no_leaf_is_left():
+    candidates = [
+        Candidate(b"d", 1, 4, children=1),
+        Candidate(b"c", 1, 3, children=1),
+        Candidate(b"b", 1, 2, children=1),
+        Candidate(b"a", 1, 1, children=1, parent=b"c"),
+    ]
+    assert b"".join(pick_victims(candidates, 9, POLICIES["cost"], Weights(), 0)) == b"acbd"
+
+
+@pytest.mark.parametrize(
+    ("used", "needed", "expected"),
+    [
+        (900, 1_100, 0),
+        (901, 0, 101),
+        (901, 3_000, 101),
+        (700, 1_301, 1),
+        (700, 2_000, 700),
+        (700, 2_001, 0),
+    ],
+)
+def test_eviction_starts_above_the_high_watermark_or_when_a_request_needs_it(
+    used, needed, expected
+):
+    assert slots_to_free(used, 2_000, needed, Watermarks(450, 400)) == expected
+
+
+def test_watermarks_may_be_equal_and_at_either_end():
+    assert [slots_to_free(1, 1, 0, Watermarks(mark, mark)) for mark in (0, 1_000)] == [1, 0]
+    for high, low in ((1_001, 0), (0, -1), (5, 6)):
+        with pytest.raises(ValueError, match="watermarks"):
+            Watermarks(high, low)

@@ -1,4 +1,4 @@
-"""More move tests: source loss, moving back, reads during a move, replicas and restarts.
+"""A moving group's copies: source loss, moving back, reads, replicas and restarts.
 
 See Migration and Reads in protocol.md.
 """

@@ -10,13 +10,98 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.core import commands as commands
+from pinfold.core import commands
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Refused, Released, RequestReleased
+from pinfold.core.commands import Batch, Cancel, PinPrefix, Unpin, Unref
 from pinfold.core.directory.handlers import pinning
-from pinfold.core.ids import NO_COPY, HoldId, HoldKind, Reason, Role, State
+from pinfold.core.directory.records import holds
+from pinfold.core.ids import NO_COPY, HoldId, HoldKind, Reason, Role, State, session_id
 from pinfold.verify.mutants.patching import Patcher
 from pinfold.verify.simulator import simulate
+from tests.support.bare_directory import NO_ALARM, NOW
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
+from tests.support.staged_directory import StagedDirectory
+
+
+def test_invalid_release_names_its_check_and_hold() -> None:
+    d = StagedDirectory()
+    a = d.add("a")
+    other = d.open_session()
+    d.add("x")
+    pin = d.pin("a")
+    foreign = d.pin("a", other)
+    lost = d.pin("x")
+    ended = d.pin("a")
+    run = d.execute(PinPrefix((a, a, a))).hold
+    d.execute(Unpin(ended))
+    d.execute(Unpin(run))
+    d.report_copy_lost(d.state.holds[lost].copy)
+    for body, reason, check in [
+        (Unpin(foreign), "UnknownHold", "own_hold"),
+        (Unpin(foreign._replace(ordinal=1)), "UnknownHold", "hold_live"),
+        (Unpin(ended), "AlreadyDone", "hold_live"),
+        (Unpin(HoldId(d.session, 1, 0)), "AlreadyDone", "hold_live"),
+        (Unpin(HoldId(d.session, 0, 0)), "UnknownHold", "hold_live"),
+        (Unpin(HoldId(d.session, 99, 0)), "UnknownHold", "hold_live"),
+        (Unpin(HoldId(session_id(1, 1), 1, 0)), "WrongShard", "own_shard"),
+        (Unpin(run), "AlreadyDone", "hold_live"),
+        (Unpin(run._replace(ordinal=-1)), "AlreadyDone", "hold_live"),
+        (Unpin(run._replace(ordinal=3)), "AlreadyDone", "hold_live"),
+        (Unpin(run._replace(ordinal=1), 3), "BadRequest", "parts"),
+        (Unpin(pin, 2), "BadRequest", "parts"),
+        (Unpin(pin, 0), "BadRequest", "parts"),
+        (Unref(pin), "BadRequest", "hold_kind"),
+        (Unref(lost), "HoldLost", "hold_live"),
+    ]:
+        refusal = d.execute(body).refusal
+        holder = "" if reason == "BadRequest" else str(body.hold)
+        assert (refusal.reason, refusal.check, refusal.holder) == (reason, check, holder), body
+
+
+@pytest.mark.parametrize(
+    ("lost", "start", "parts", "group", "remaining"),
+    [
+        ("", 0, 4, "a", ""),
+        ("", 1, 2, "b", "ad"),
+        ("ad", 1, 2, "b", "ad"),
+        ("b", 1, 2, "c", "ad"),
+        ("bc", 1, 2, "b", "ad"),
+        ("a", 0, 4, "b", ""),
+        ("abcd", 1, 3, "b", "a"),
+    ],
+)
+def test_range_of_prefix_pins_is_released_with_its_lost_ones(
+    lost: str, start: int, parts: int, group: str, remaining: str
+) -> None:
+    d = StagedDirectory()
+    d.fill("abcd")
+    pinned = d.execute(Batch((Cancel(), Cancel(), PinPrefix(tuple(d.ids.values()))))).items[2]
+    for name in lost:
+        d.report_copy_lost(d.state.copies[d.ids[name]][0].id)
+    first = pinned.hold._replace(ordinal=2 + start)
+    revision = d.state.meta.revision
+    assert d.execute(Unpin(first, parts)) == Released(d.ids[group], first, revision + 1)
+    assert {hold.group for hold in holds.iter_holds(d.state)} == {d.ids[name] for name in remaining}
+    assert (d.state.holding.get(d.session, 0), d.get_counter("holds_lost")) == (
+        len(remaining),
+        len(lost),
+    )
+
+
+@pytest.mark.parametrize(("pins", "blocked"), [(1, True), (1, False), (2, True)])
+def test_release_of_the_last_pin_resumes_eviction_and_drains(pins: int, blocked: bool) -> None:
+    d = StagedDirectory()
+    a = d.add("a")
+    hold, *_ = [d.pin("a") for _ in range(pins)]
+    ctx = d.context()
+    state = d.state
+    state.eviction_blocked = blocked
+    state.futile_visits = {N1: 1}
+    holds.delete_hold(ctx, state.holds[hold])
+    assert (state.futile_visits, state.unranked) == (
+        ({}, {a: None}) if pins == 1 else ({N1: 1}, {})
+    )
+    assert state.alarm_at == (NOW if pins == 1 and blocked else NO_ALARM)
 
 
 @pytest.fixture(name="world")

@@ -6,14 +6,14 @@ See "Directory restart and restore" in protocol.md.
 from __future__ import annotations
 
 import pytest
+from attrs import evolve
 
-from pinfold.core import commands as commands
-from pinfold.core import orders, reports
+from pinfold.core import commands, effects, orders, reports
 from pinfold.core.directory.records.table import MOVING, READABLE
+from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.recovery.adoption import is_post_restore_inventory_pending
-from pinfold.core.directory.state import SELF_KEY
-from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Reason, Role, State, Tier, group_id
+from pinfold.core.directory.state import SELF_KEY, NodeLink
+from pinfold.core.ids import AUTHORITATIVE, REPLICA, CopyId, Reason, Role, State, Tier, group_id
 from pinfold.core.reports import Condition, InventoryEntry
 from tests.support.directory_harness import (
     MANIFEST,
@@ -27,6 +27,19 @@ from tests.support.directory_harness import (
     make_inventory_entry,
     make_spec,
 )
+from tests.support.directory_listings import (
+    ENTRY,
+    LATE,
+    LISTING,
+    RESTORE,
+    SCAN,
+    U1,
+    U2,
+    U3,
+    make_restored_scene,
+    report_listing,
+)
+from tests.support.directory_scene import get_copy, get_role, list_orders, make_scene
 
 
 def make_inventory_entry_with_spec(
@@ -497,3 +510,147 @@ def test_repeated_inventory_does_not_revive_evicted_group(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
     assert group_id_of("B") not in world_after_metadata_restore.state.groups
+
+
+def test_identify_orders_are_paged_and_do_not_count_as_mutating(monkeypatch):
+    monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 2)
+    ctx, _ = make_scene()
+    link = ctx.state.links[N3]
+    adoption.request_inventory_of_copies(ctx, N3, [U1, U2, U3])
+    assert ctx.state.links[N3] == evolve(link, identify_numbers=(20, 21), pages=((U3,),))
+    adoption.request_next_inventory_page(ctx, N3, ((U3,),))
+    assert ctx.state.links[N3] == evolve(link, identify_numbers=(20, 22))
+    assert list_orders(ctx) == [(N3, orders.Identify((U1, U2), True)), (N3, orders.Identify((U3,)))]
+    assert adoption.last_mutating_order_sequence_number(ctx.state, N3) == 20
+    ctx.state.numbers[N3] = 23
+    assert adoption.last_mutating_order_sequence_number(ctx.state, N3) == 23
+    assert adoption.last_mutating_order_sequence_number(ctx.state, "unknown") == 0
+
+
+def test_first_identify_order_creates_the_link():
+    ctx, _ = make_scene()
+    del ctx.state.links[N3]
+    adoption.request_inventory_of_copies(ctx, N3, [U1])
+    assert ctx.state.links[N3] == NodeLink(identify_numbers=(20, 21))
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "outcome", "is_complete"),
+    [
+        ({}, {}, "adopt", True),
+        ({}, {"more": True}, "adopt", False),
+        ({}, {"current": False}, "identify", False),
+        ({"spec": None}, {}, "identify", False),
+        ({"copy": LATE}, {}, "free", True),
+        ({"copy": LATE}, {"current": False}, "free", False),
+        ({"manifest": b""}, {}, "free", True),
+        ({"spec": evolve(ENTRY.spec, sizes=())}, {}, "free", True),
+        ({"condition": Condition.FREEING}, {}, "free", True),
+        ({"condition": Condition.RESERVED}, {}, "free", True),
+        ({"condition": Condition.RESERVED, "slots": 0, "tier": Tier.DRAM}, {}, "free", True),
+        ({"condition": Condition.RESERVED, "slots": 0}, {}, "wait", False),
+    ],
+)
+def test_unknown_copy_is_adopted_identified_freed_or_awaited(change, options, outcome, is_complete):
+    ctx, _ = make_restored_scene()
+    entry = evolve(ENTRY, **change)
+    to_free, to_identify = adoption.adopt_unknown_copies(ctx, N3, [entry], **options)
+    assert (to_free, to_identify) == (
+        [entry.copy] * (outcome == "free"),
+        [entry.copy] * (outcome == "identify"),
+    )
+    assert ctx.state.counters == ({"copies_adopted": 1} if outcome == "adopt" else {})
+    assert ((effects.RESTORED, N3, RESTORE) in ctx.persist) is is_complete
+    assert ctx.state.restored.get(N3) == (RESTORE if is_complete else None)
+
+
+def test_inventory_part_rejects_only_described_copies_that_stay_unrecorded():
+    ctx, _ = make_restored_scene()
+    bad = evolve(ENTRY, copy=U1, manifest=b"")
+    passed_over = [
+        evolve(bad, spec=None),
+        evolve(bad, condition=Condition.RESERVED),
+        evolve(bad, copy=LATE),
+    ]
+    assert adoption.adopt_inventory_part(ctx, N3, [*passed_over, ENTRY, ENTRY, bad]) == [bad]
+    copy = get_copy(ctx, U3)
+    assert (copy.node, copy.store, copy.tier, copy.slots) == (N3, False, Tier.SSD, 1)
+    assert (copy.incarnation, ctx.state.counters) == (
+        ctx.state.nodes[N3].incarnation,
+        {"copies_adopted": 1},
+    )
+
+
+def test_object_that_a_lookup_did_not_describe_is_freed():
+    ctx, _ = make_restored_scene()
+    fact = evolve(LISTING, found=(ENTRY,))
+    assert adoption.adopt_store_objects(ctx, fact, [U1, U2, U3], {U1: None, U3: None}) == (
+        [U1],
+        [U2],
+    )
+    assert get_role(ctx, U3) is AUTHORITATIVE
+
+
+@pytest.mark.parametrize(("capacity", "shrunk"), [(1, {}), (0, {N3: None})])
+def test_node_that_adoption_overfills_is_marked_for_eviction(capacity, shrunk):
+    ctx, _ = make_restored_scene()
+    ctx.state.nodes[N3] = evolve(ctx.state.nodes[N3], capacity=capacity)
+    assert adoption._adopt_copy(ctx, N3, False, ENTRY)
+    assert ctx.state.shrunk == shrunk
+
+
+@pytest.mark.parametrize(
+    ("name", "node", "manifest", "role", "priority"),
+    [
+        ("owner", N3, MANIFEST, REPLICA, 0),
+        ("owner", N2, MANIFEST, None, 0),
+        ("owner", N2, OTHER_MANIFEST, AUTHORITATIVE, 5),
+        ("freeing", N3, MANIFEST, AUTHORITATIVE, 5),
+        ("moving", N3, MANIFEST, REPLICA, 0),
+        ("moving", N3, OTHER_MANIFEST, AUTHORITATIVE, 5),
+    ],
+)
+def test_found_copy_joins_equal_content_and_replaces_older_content(
+    name, node, manifest, role, priority
+):
+    ctx, _ = make_restored_scene()
+    entry = evolve(ENTRY, manifest=manifest, spec=make_spec(name, priority=5))
+    assert adoption._adopt_copy(ctx, node, False, entry) is (role is not None)
+    assert (get_role(ctx, U3), ctx.state.groups[group_id_of(name)].spec.priority) == (
+        role,
+        priority,
+    )
+    assert ("moves_aborted_cancelled" in ctx.state.counters) is (
+        name == "moving" and role is AUTHORITATIVE
+    )
+
+
+def test_content_as_old_as_the_newest_does_not_cancel_a_move():
+    ctx, ids = make_restored_scene()
+    entry = evolve(
+        ENTRY,
+        copy=ids["moving"]._replace(ordinal=1),
+        manifest=OTHER_MANIFEST,
+        spec=make_spec("moving"),
+    )
+    assert not adoption._adopt_copy(ctx, N3, False, entry)
+    assert ctx.persist == []
+
+
+@pytest.mark.parametrize("name", ["new", "freeing"])
+def test_oldest_possible_copy_is_adopted_if_no_other_is_readable(name):
+    ctx, _ = make_restored_scene()
+    assert adoption._adopt_copy(
+        ctx, N3, False, evolve(ENTRY, copy=CopyId(0, 1, 3), spec=make_spec(name))
+    )
+    assert ctx.state.groups[group_id_of(name)].wanted_copies == 3
+
+
+def test_one_order_identifies_1024_copies_or_looks_up_2048_objects():
+    ctx, ids = make_restored_scene()
+    unknown = [CopyId(0, 400, number) for number in range(2_049)]
+    adoption.request_inventory_of_copies(ctx, N3, unknown)
+    ctx.state.scans[STORE] = SCAN
+    report_listing(ctx, ids["stored"], ids["load_source"], *unknown)
+    (_, identify), (_, scan) = list_orders(ctx)
+    assert (identify.copies, scan.sought) == (tuple(unknown[:1_024]), tuple(unknown[:2_048]))

@@ -1,20 +1,14 @@
-"""The exact effects of each report and inventory entry in `reconcile.py`."""
+"""What each fact in a node's report may change (see Reconciliation in protocol.md)."""
+
+from __future__ import annotations
 
 import pytest
 from attrs import evolve
 
-from pinfold.core import orders
-from pinfold.core.directory.handlers import membership
-from pinfold.core.directory.records import migration
+from pinfold.core import commands, orders, reports
 from pinfold.core.directory.recovery import reconcile
-from pinfold.core.directory.state import (
-    SELF_KEY,
-    InventoryComparison,
-    NodeLink,
-    PartialInventory,
-    Restored,
-)
-from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, REPLICA, CopyId, Reason, Tier
+from pinfold.core.directory.state import SELF_KEY
+from pinfold.core.ids import AUTHORITATIVE, INCOMING, REPLICA, CopyId, Reason, Role, State, Tier
 from pinfold.core.reports import (
     Condition,
     CopyDone,
@@ -22,7 +16,6 @@ from pinfold.core.reports import (
     CopyLost,
     Freed,
     Heartbeat,
-    Inventory,
     Report,
     Sealed,
     TierChanged,
@@ -33,12 +26,12 @@ from tests.support.directory_harness import (
     N1,
     N2,
     N3,
-    OTHER_MANIFEST,
     STORE,
+    DirectoryHarness,
     group_id_of,
     make_inventory_entry,
-    make_spec,
 )
+from tests.support.directory_reports import RESTORE, U1, U2, apply_fact, send_inventory
 from tests.support.directory_scene import (
     LAST_ORDER,
     REVISION,
@@ -48,24 +41,87 @@ from tests.support.directory_scene import (
     make_scene,
 )
 
-U1, U2, U3 = (CopyId(0, 400 + number, 0) for number in (1, 2, 3))
 UNISSUED = CopyId(0, REVISION + 1, 0)
-RESTORE = Restored(450)
-COMPARISON = InventoryComparison(2, LAST_ORDER, True, ((),))
 
 
-def apply_fact(ctx, node, fact):
-    refusal = reconcile._apply_node_report_item(ctx, ctx.state.nodes[node], fact)
-    return refusal and (refusal.reason, refusal.check)
+@pytest.fixture(name="world")
+def directory_harness_fixture() -> DirectoryHarness:
+    return DirectoryHarness()
 
 
-def send_inventory(ctx, *entries, node=N3, **fields):
-    inventory = Inventory(node, ctx.state.nodes[node].incarnation, 2, LAST_ORDER, 7, 0, 1, entries)
-    reconcile.on_inventory(ctx, evolve(inventory, **fields))
+def test_reports_resent_in_heartbeat_are_applied_and_acknowledged(world: DirectoryHarness) -> None:
+    copy = world.create("A").copy
+    facts = (reports.Sealed(copy, MANIFEST),)
+    beat = reports.Heartbeat(N1, world.incarnation_of(N1), 1, 1, facts=facts)
+    for _ in range(2):
+        ready = world.step(beat)
+        assert ready.send[-1].message.heard == facts
+        assert world.is_in_state("A", State.LOCAL)
+    assert world.get_counter("stale_facts") == 0, "a repeated fact must not count as stale"
+    stale = evolve(beat, incarnation=0, facts=(reports.Freed(copy),))
+    world.step(stale)
+    assert world.is_in_state("A", State.LOCAL)
 
 
-def describe(copy, name="new", manifest=MANIFEST):
-    return evolve(make_inventory_entry(copy, manifest=manifest), spec=make_spec(name))
+def test_tier_reported_by_node_updates_routes_without_a_commit(world: DirectoryHarness) -> None:
+    copy = world.put("A")
+    world.send_inventory(
+        N1, [reports.InventoryEntry(copy, Condition.VERIFIED, MANIFEST, Tier.SSD, 1)]
+    )
+    assert world.ready.persist == ()
+    assert world.execute(commands.Pin(group_id_of("A"))).route.tier is Tier.SSD
+    world.send_node_report(N1, reports.TierChanged(copy, Tier.DRAM))
+    assert world.execute(commands.Pin(group_id_of("A"))).route.tier is Tier.DRAM
+
+
+def test_metadata_rollback_is_detected_before_report_is_applied(world: DirectoryHarness) -> None:
+    created = world.create("A")
+    newer = CopyId(0, world.state.meta.revision + 1, 0)
+    world.send_node_report(
+        N1, reports.Sealed(created.copy, MANIFEST), reports.CopyDone(newer, MANIFEST)
+    )
+    assert world.state.halted
+    assert world.sent_orders(orders.Free) == []
+
+
+def test_stale_item_does_not_block_rest_of_node_report(world: DirectoryHarness) -> None:
+    created = world.create("A", N1)
+    world.send_node_report(
+        N1, reports.Freed(CopyId(0, 1, 9)), reports.Sealed(created.copy, MANIFEST)
+    )
+    assert world.is_in_state("A", State.LOCAL)
+    assert world.get_counter("stale_facts") == 1
+    world.send_node_report(N1, reports.TierChanged(created.copy, Tier.SSD))
+    assert world.get_counter("stale_facts") == 1
+
+
+def test_copy_that_node_frees_without_order_counts_as_lost(world: DirectoryHarness) -> None:
+    copy = world.put("A")
+    world.report_freed(copy)
+    assert (
+        world.state.groups.get(group_id_of("A")) is None
+        or world.get_group("A").reason is Reason.LOST
+    )
+    first = world.put("B")
+    world.add_replica("B", N2)
+    world.execute(commands.Evict(group_id_of("B")))
+    reason = world.get_group("B").reason
+    assert reason is not Reason.LOST
+    world.report_freed(first)
+    assert world.get_group("B").reason is reason
+    (second,) = world.state.copies[group_id_of("B")]
+    assert second.role is Role.FREEING
+
+
+def test_metrics_count_tier_changes_and_copies_of_rejoined_nodes(world: DirectoryHarness) -> None:
+    copy = world.put("A")
+    for tier in (Tier.SSD, Tier.SSD, Tier.DRAM):
+        world.send_node_report(N1, reports.TierChanged(copy, tier))
+    assert (world.get_counter("demotions"), world.get_counter("promotions")) == (1, 1)
+    world.expire_node_lease(N1)
+    world.register(N1, ready=False)
+    world.send_inventory(N1, [make_inventory_entry(copy)])
+    assert world.get_counter("returns") == 1
 
 
 @pytest.mark.parametrize(
@@ -130,18 +186,6 @@ def test_restored_directory_distrusts_the_deletion_of_a_readable_object(name, re
     ctx.state.restored[SELF_KEY] = RESTORE
     assert apply_fact(ctx, N1, Freed(ids[name])) == refusal
     assert (get_role(ctx, ids[name]) is None) is (refusal is None)
-
-
-@pytest.mark.parametrize("table", ["partial_inventories", "comparing"])
-def test_copies_freed_during_an_inventory_are_remembered(table):
-    ctx, ids = make_scene()
-    getattr(ctx.state, table)[N1] = None
-    for name in ("freeing", "spill_source"):
-        apply_fact(ctx, N1, Freed(ids[name]))
-    assert list(ctx.state.freed_during_inventory[N1]) == [
-        ids[name] for name in ("freeing", "spill_source")
-    ]
-    assert ctx.state.groups[group_id_of("freeing")].reason is Reason.EVICTED
 
 
 def test_copy_freed_without_an_order_counts_as_lost():
@@ -257,233 +301,6 @@ def test_tier_changes_are_counted_and_drop_the_cached_route():
         apply_fact(ctx, N1, TierChanged(copy, tier))
         assert (ctx.state.counters, group not in ctx.state.routes) == (counts, is_changed)
         assert ctx.state.hints == ({} if tier is Tier.DRAM else {copy: tier})
-
-
-@pytest.mark.parametrize(
-    ("name", "condition", "is_current", "role", "order"),
-    [
-        ("replica", None, True, None, None),
-        ("replica", None, False, REPLICA, None),
-        ("replica", Condition.RESERVED, True, REPLICA, None),
-        ("replica", Condition.FREEING, True, None, None),
-        ("replica", Condition.FREEING, False, REPLICA, None),
-        ("freeing", None, True, None, None),
-        ("freeing", None, False, FREEING, orders.Free),
-        ("freeing", Condition.VERIFIED, True, FREEING, orders.Free),
-        ("freeing", Condition.VERIFIED, False, FREEING, orders.Free),
-        ("freeing", Condition.FREEING, True, FREEING, None),
-        ("freeing", Condition.FREEING, False, FREEING, None),
-        ("moving", None, True, None, None),
-        ("moving", None, False, INCOMING, orders.Fetch),
-        ("moving", Condition.RESERVED, True, INCOMING, None),
-        ("moving", Condition.FREEING, True, FREEING, orders.Free),
-        ("moving", Condition.FREEING, False, INCOMING, None),
-        ("moving", Condition.VERIFIED, False, AUTHORITATIVE, None),
-        ("writing", Condition.VERIFIED, False, AUTHORITATIVE, None),
-    ],
-)
-def test_inventory_entry_changes_its_copy_by_role_and_condition(
-    name, condition, is_current, role, order
-):
-    ctx, ids = make_scene()
-    copy = get_copy(ctx, ids[name])
-    group = ctx.state.groups[ctx.state.group_of[copy.id]]
-    entry = None if condition is None else make_inventory_entry(copy.id, condition)
-    reconcile._reconcile_copy(ctx, ctx.state.nodes[copy.node], group, copy, entry, is_current)
-    assert get_role(ctx, copy.id) is role
-    assert [type(body) for _, body in list_orders(ctx)] == ([order] if order else [])
-
-
-@pytest.mark.parametrize(
-    ("later", "role", "counters"), [(0, None, {"copies_rotten": 1}), (1, REPLICA, {})]
-)
-def test_other_manifest_is_corrupt_unless_the_copy_has_older_content(later, role, counters):
-    ctx, ids = make_scene()
-    copy = get_copy(ctx, ids["replica"])
-    group = evolve(ctx.state.groups[group_id_of("owner")], created=copy.id.revision + later)
-    entry = make_inventory_entry(copy.id, manifest=OTHER_MANIFEST)
-    reconcile._reconcile_verified_copy(ctx, ctx.state.nodes[N2], group, copy, entry)
-    assert (get_role(ctx, copy.id), ctx.state.counters) == (role, counters)
-
-
-def test_returning_copy_gets_the_new_incarnation_and_its_tier():
-    ctx, ids = make_scene()
-    membership.expire_node_lease(ctx, ctx.state.nodes[N2])
-    ctx.state.nodes[N2] = evolve(ctx.state.nodes[N2], alive=True, incarnation=99)
-    ctx.state.counters.clear()
-    send_inventory(ctx, evolve(make_inventory_entry(ids["replica"]), tier=Tier.SSD), node=N2)
-    copy = get_copy(ctx, ids["replica"])
-    assert (copy.absent, copy.incarnation, ctx.state.hints) == (False, 99, {copy.id: Tier.SSD})
-    assert ctx.state.counters == {"returns": 1, "demotions": 1}
-
-
-@pytest.mark.parametrize(
-    ("term", "number", "ordered", "role"),
-    [(2, 20, 20, None), (2, 19, 20, REPLICA), (1, 20, 20, REPLICA), (2, 0, None, None)],
-)
-def test_absence_counts_once_the_node_has_the_copys_last_order(term, number, ordered, role):
-    ctx, ids = make_scene()
-    if ordered is None:
-        ctx.state.ordered.clear()
-    send_inventory(ctx, node=N2, term=term, number=number)
-    assert get_role(ctx, ids["replica"]) is role
-
-
-@pytest.mark.parametrize(
-    ("part", "parts", "is_bad"),
-    [(0, 0, True), (0, 4, True), (-1, 2, True), (2, 2, True), (2, 3, False)],
-)
-def test_inventory_part_must_be_in_range(part, parts, is_bad):
-    ctx, _ = make_scene(inventory_parts_max=3)
-    send_inventory(ctx, part=part, parts=parts)
-    assert ctx.state.counters == ({"bad_inventories": 1} if is_bad else {})
-    assert (N3 in ctx.state.partial_inventories) is not is_bad
-
-
-@pytest.mark.parametrize(
-    ("change", "kept"),
-    [
-        ({}, [0, 1]),
-        ({"snapshot": 8}, [0]),
-        ({"snapshot": 6}, [1]),
-        ({"term": 1}, [1]),
-        ({"number": 1}, [1]),
-        ({"snapshot": 8, "incarnation": 0}, [1]),
-    ],
-)
-def test_part_joins_its_own_inventory_and_replaces_an_older_one(change, kept):
-    ctx, _ = make_scene()
-    partial = PartialInventory(ctx.state.nodes[N3].incarnation, 2, LAST_ORDER, 7, ((0, ()),))
-    ctx.state.partial_inventories[N3] = evolve(partial, **change)
-    for _ in range(2):
-        send_inventory(ctx, part=1, parts=3)
-    assert [part for part, _ in ctx.state.partial_inventories[N3].parts] == kept
-
-
-@pytest.mark.parametrize(("term", "number", "seen"), [(2, 9, 9), (2, 3, 5), (1, 9, 5)])
-@pytest.mark.parametrize("was_ready", [False, True])
-def test_inventory_of_this_term_makes_the_node_ready(term, number, seen, was_ready):
-    ctx, _ = make_scene()
-    ctx.state.links[N3] = NodeLink(5, 1, was_ready, has_unknown_copies=True)
-    ctx.state.futile_visits[N1] = 1
-    send_inventory(ctx, term=term, number=number, erased=8)
-    link = (
-        NodeLink(seen, ctx.now, True, erased=8)
-        if term == 2
-        else NodeLink(5, 1, was_ready, erased=8)
-    )
-    assert (ctx.state.links[N3], N1 in ctx.state.futile_visits) == (link, was_ready or term != 2)
-
-
-def test_unknown_entries_of_all_parts_are_freed_in_order_unless_already_going():
-    ctx, _ = make_scene()
-    gone = CopyId(0, 404, 0)
-    going = CopyId(0, 405, 0)
-    ctx.state.freed_during_inventory[N3] = {gone: None}
-    send_inventory(
-        ctx,
-        *map(make_inventory_entry, (U2, gone)),
-        make_inventory_entry(going, Condition.FREEING),
-        part=1,
-        parts=2,
-    )
-    send_inventory(ctx, make_inventory_entry(U1), parts=2)
-    state = ctx.state
-    assert list_orders(ctx) == [(N3, orders.Free(U1)), (N3, orders.Free(U2))]
-    assert (state.partial_inventories, state.comparing, state.freed_during_inventory) == (
-        {},
-        {},
-        {},
-    )
-
-
-@pytest.mark.parametrize(("is_awaited", "left"), [(False, 2), (True, 0)])
-def test_step_compares_a_limited_number_of_batches(is_awaited, left):
-    ctx, _ = make_scene()
-    if is_awaited:
-        ctx.state.restored[SELF_KEY] = RESTORE
-    ctx.state.comparing[N3] = evolve(COMPARISON, parts=((),) * (8 + 2))
-    reconcile.compare_inventory_batch(ctx, N3)
-    assert [len(each.parts) for each in ctx.state.comparing.values()] == ([left] if left else [])
-    assert ctx.state.alarm_at == (ctx.now if left else NO_ALARM)
-
-
-@pytest.mark.parametrize("extra", [0, 1])
-def test_step_stops_comparing_at_its_write_limit(extra):
-    probe, ids = make_scene()
-    group = probe.state.groups[group_id_of("owner")]
-    migration.on_copy_gone(probe, group, get_copy(probe, ids["replica"]), Reason.LOST)
-    ctx, _ = make_scene(housekeeping_items=len(probe.persist) + extra)
-    ctx.persist += [None] * 9  # earlier writes of the step do not count
-    loading, moving = (
-        make_inventory_entry(ids[name], Condition.RESERVED) for name in ("loading", "moving")
-    )
-    lost = make_inventory_entry(ids["replica"], Condition.FREEING)
-    ctx.state.comparing[N2] = evolve(COMPARISON, parts=((loading,), (lost,), (moving,)))
-    reconcile.compare_inventory_batch(ctx, N2)
-    assert (get_role(ctx, ids["replica"]), N2 in ctx.state.comparing) == (None, not extra)
-
-
-def test_each_part_is_compared_only_with_its_own_id_range():
-    ctx, ids = make_scene()
-    owner, source, spill, writing, freeing = (
-        ids[name] for name in ("owner", "move_source", "spill_source", "writing", "freeing")
-    )
-    first = (
-        make_inventory_entry(owner),
-        evolve(make_inventory_entry(source), tier=Tier.SSD),
-        evolve(make_inventory_entry(spill), tier=Tier.SSD),
-    )
-    ctx.state.comparing[N1] = evolve(
-        COMPARISON, parts=(first, (), (make_inventory_entry(writing, Condition.RESERVED),))
-    )
-    for after, parts in [(source, 3), (spill, 2), (spill, 1), (freeing, 1)]:
-        assert get_role(ctx, freeing) is FREEING
-        reconcile._compare_next_copies(ctx, ctx.state.nodes[N1], ctx.state.comparing[N1], 2)
-        assert (ctx.state.comparing[N1].after, len(ctx.state.comparing[N1].parts)) == (after, parts)
-    assert (list(ctx.state.copies_at[N1]), ctx.state.hints) == (
-        [owner, source, spill, writing],
-        {source: Tier.SSD, spill: Tier.SSD},
-    )
-
-
-def test_unknown_copies_of_all_parts_are_identified_or_freed_after_a_restore():
-    ctx, _ = make_scene()
-    ctx.state.restored[SELF_KEY] = RESTORE
-    late = make_inventory_entry(CopyId(0, 451, 0))
-    going = make_inventory_entry(U3, Condition.FREEING)
-    for part, entries in enumerate(
-        [(make_inventory_entry(U1),), (), (make_inventory_entry(U2), going, late)]
-    ):
-        send_inventory(ctx, *entries, part=part, parts=3)
-    assert list_orders(ctx) == [(N3, orders.Free(late.copy)), (N3, orders.Identify((U1, U2)))]
-    assert not ctx.state.links[N3].ready
-
-
-@pytest.mark.parametrize(
-    ("pages", "stamp", "last_order", "is_awaited", "adopts", "continues"),
-    [
-        (((U3,),), {}, 20, True, True, True),
-        (((U3,),), {}, 21, True, False, True),
-        (((U3,),), {}, 20, False, False, True),
-        (((U3,),), {"number": 19}, 20, True, False, False),
-        (((U3,),), {"term": 1}, 20, True, False, False),
-        ((), {}, 20, True, False, False),
-    ],
-)
-def test_only_the_latest_identify_page_is_adopted_and_continued(
-    pages, stamp, last_order, is_awaited, adopts, continues
-):
-    ctx, _ = make_scene()
-    ctx.state.restored = {SELF_KEY: RESTORE} if is_awaited else {}
-    ctx.state.links[N3] = NodeLink(identify_numbers=(18, 20), pages=pages)
-    ctx.state.numbers[N3] = last_order
-    send_inventory(ctx, describe(U1), describe(U2, "bad", b""), page=True, **stamp)
-    assert (U1 in ctx.state.group_of) is adopts
-    assert (
-        list_orders(ctx)
-        == [(N3, orders.Free(U2))] * adopts + [(N3, orders.Identify((U3,)))] * continues
-    )
 
 
 @pytest.mark.parametrize("has_route", [False, True])

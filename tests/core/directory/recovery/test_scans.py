@@ -6,12 +6,34 @@ See Reconciliation in protocol.md.
 from __future__ import annotations
 
 import pytest
+from attrs import evolve
 
-from pinfold.core import commands as commands
-from pinfold.core import orders, reports
+from pinfold.core import commands, orders, reports
 from pinfold.core.answers import Created
-from pinfold.core.ids import CopyId, NodeName, Reason, Role, State
+from pinfold.core.directory.records import migration
+from pinfold.core.directory.recovery import scans
+from pinfold.core.directory.state import OrderedScan, ScanProgress
+from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, CopyId, NodeName, Reason, Role, State
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of, make_spec
+from tests.support.directory_listings import (
+    ENTRY,
+    LATE,
+    RESTORE,
+    SCAN,
+    U1,
+    U2,
+    U3,
+    make_restored_scene,
+    report_listing,
+)
+from tests.support.directory_scene import (
+    LAST_ORDER,
+    REVISION,
+    get_copy,
+    get_role,
+    list_orders,
+    make_scene,
+)
 
 
 @pytest.fixture
@@ -446,3 +468,120 @@ def test_post_restore_store_scan_requests_pages_back_to_back(
     )
     report_scan_page(world_with_group_in_shared_store, 2, more=False)
     assert STORE in world_with_group_in_shared_store.state.restored
+
+
+def test_complete_listing_ends_the_scan_and_frees_old_unknown_objects():
+    ctx, ids = make_scene()
+    ctx.state.scans[STORE] = SCAN
+    report_listing(ctx, ids["stored"], ids["load_source"], U2, U3, LATE, CopyId(1, 1, 0))
+    assert list_orders(ctx) == [(N1, orders.FreeObject(copy, STORE)) for copy in (U2, U3)]
+    assert (ctx.state.scans, ctx.state.clean_scans) == ({STORE: evolve(SCAN, node="")}, {})
+    assert (ctx.state.counters, U2 in ctx.state.ordered) == ({"garbage_objects": 2}, False)
+
+
+@pytest.mark.parametrize(
+    "change", [{"node": N2}, {"term": 1}, {"number": 19}, {"store": "s2"}, {"store": "s3"}]
+)
+def test_listing_that_was_not_ordered_is_counted_as_stale(change):
+    ctx, _ = make_scene()
+    ctx.state.scans = {STORE: SCAN, "s2": SCAN}
+    report_listing(ctx, U1, **change)
+    assert (ctx.send, ctx.state.counters) == ([], {"stale_scans": 1})
+
+
+def test_parts_of_a_listing_are_joined_without_duplicates():
+    ctx, ids = make_restored_scene()
+    ctx.state.scans[STORE] = SCAN
+    second = evolve(ENTRY, copy=U2, spec=make_spec("second"))
+    for _ in range(2):
+        report_listing(ctx, ids["stored"], U3, found=(ENTRY,), parts=2)
+    assert ctx.persist == []
+    report_listing(ctx, ids["load_source"], U2, found=(second,), part=1, parts=2)
+    assert [(get_copy(ctx, copy).store, get_copy(ctx, copy).incarnation) for copy in (U2, U3)] == [
+        (True, 0)
+    ] * 2
+    assert (ctx.send, ctx.state.restored[STORE]) == ([], RESTORE)
+
+
+@pytest.mark.parametrize("waiting", ["", "restore", "purge"])
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_page_is_followed_at_once_only_if_something_waits(waiting, is_clean):
+    ctx, ids = make_restored_scene() if waiting == "restore" else make_scene()
+    if waiting == "purge":
+        ctx.state.purge_passes["p"] = None
+    listing = ScanProgress(N1, 7, 440, [[ids["stored"], ids["load_source"]]], 3, is_clean)
+    ctx.state.scans[STORE] = evolve(SCAN, listing=listing)
+    report_listing(ctx, ids["stored"], U1, page=3, more=True)
+    progress = ScanProgress(N1, 7, 440, [[ids["load_source"]]], 4, is_clean)
+    ordered = OrderedScan(N1, 21, REVISION, 9_000) if waiting else evolve(SCAN, node="")
+    assert ctx.state.scans[STORE] == evolve(ordered, listing=progress)
+    assert list_orders(ctx) == [(N1, orders.Scan(STORE, (), waiting == "restore", 4))] * bool(
+        waiting
+    )
+    assert (ctx.state.clean_scans, STORE in ctx.state.restored) == ({}, False)
+
+
+@pytest.mark.parametrize(("page", "clean_scans"), [(1, {STORE: 450}), (2, {})])
+def test_first_page_discards_an_earlier_listing(page, clean_scans):
+    ctx, ids = make_scene()
+    ctx.state.purge_passes["p"] = None
+    ctx.state.scans[STORE] = evolve(SCAN, listing=ScanProgress(N1, 7, 440, [], 2, False))
+    report_listing(ctx, ids["stored"], ids["load_source"], page=page)
+    assert (ctx.state.clean_scans, ctx.state.scans, ctx.send) == (
+        clean_scans,
+        {STORE: evolve(SCAN, node="")},
+        [],
+    )
+
+
+@pytest.mark.parametrize("page", [1, 2])
+@pytest.mark.parametrize("limit", [1, 2, 3, 4])
+def test_page_is_repeated_with_a_limited_number_of_lookups(monkeypatch, limit, page):
+    monkeypatch.setattr(scans, "LOOKUPS_MAX", limit)
+    ctx, ids = make_restored_scene()
+    missing = (ids["stored"], ids["load_source"])
+    ctx.state.scans[STORE] = evolve(SCAN, listing=ScanProgress(N1, 7, 450, [list(missing)], page))
+    report_listing(ctx, U1, page=page)
+    assert list_orders(ctx) == [(N1, orders.Scan(STORE, (*missing, U1)[:limit], True, page))]
+    assert (ctx.state.scans[STORE].listing is None) is (page == 1)
+
+
+@pytest.mark.parametrize(
+    ("later", "is_sought", "role"),
+    [(0, True, None), (0, False, AUTHORITATIVE), (1, True, AUTHORITATIVE)],
+)
+def test_missing_object_is_lost_after_a_lookup_unless_it_is_newer(later, is_sought, role):
+    ctx, ids = make_scene()
+    copy = ids["stored"]
+    group = group_id_of("stored")
+    listing = ScanProgress(N1, 7, ctx.state.groups[group].epoch - later, [[U1], [copy]])
+    missing = scans._remove_or_recheck_copies_missing_from_scan(
+        ctx, listing, {copy: None} if is_sought else {}
+    )
+    assert (missing, get_role(ctx, copy)) == ([] if is_sought else [copy], role)
+    assert (ctx.state.groups[group].reason is Reason.LOST) is (role is None)
+
+
+def test_lookups_stop_at_their_limit_and_skip_unfinished_objects(monkeypatch):
+    monkeypatch.setattr(scans, "LOOKUPS_MAX", 1)
+    ctx, ids = make_scene()
+    listing = ScanProgress(
+        N1, LAST_ORDER, 450, [[ids[name] for name in ("spilling", "replica", "stored")]]
+    )
+    assert scans._remove_or_recheck_copies_missing_from_scan(ctx, listing, {}) == [ids["replica"]]
+    assert get_role(ctx, ids["spilling"]) is INCOMING
+
+
+@pytest.mark.parametrize(
+    ("ordered", "number", "role"), [(7, 7, None), (8, 7, FREEING), (None, 0, None)]
+)
+def test_deletion_is_confirmed_by_a_scan_that_was_ordered_after_it(ordered, number, role):
+    ctx, ids = make_scene()
+    copy = ids["spilling"]
+    migration.abort_incoming_copy(
+        ctx, ctx.state.groups[group_id_of("spilling")], copy, Reason.FAILED
+    )
+    ctx.state.ordered = {copy: ordered} if ordered else {}
+    listing = ScanProgress(N1, number, 999, [[copy]])
+    assert scans._remove_or_recheck_copies_missing_from_scan(ctx, listing, {}) == []
+    assert get_role(ctx, copy) is role
