@@ -13,7 +13,7 @@ from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
 from pinfold.core.runs import RECOMMENDED_RUN
-from pinfold.workloads.cache_model import (
+from pinfold.workloads.plan.cache_model import (
     make_group_ids,
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,

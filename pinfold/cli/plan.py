@@ -18,9 +18,9 @@ from pinfold.cli.trace_options import (
 )
 from pinfold.cli.workloads import RUN_OPTION, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
-from pinfold.workloads.engine_caches import PREFIX, ROUTINGS, STICKY, Engines
-from pinfold.workloads.plan import CapacityPlan, ChunkedTrace, make_capacity_plan
-from pinfold.workloads.sessions import Sessions, find_sessions
+from pinfold.workloads.plan.capacity import CapacityPlan, ChunkedTrace, make_capacity_plan
+from pinfold.workloads.plan.engine_caches import PREFIX, ROUTINGS, STICKY, Engines
+from pinfold.workloads.plan.sessions import Sessions, find_sessions
 
 
 @click.command("plan")

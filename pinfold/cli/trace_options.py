@@ -12,24 +12,24 @@ from attrs import evolve, fields_dict, frozen
 
 from pinfold.cli.common import SIZE, F
 from pinfold.settings.units import format_rounded_size
-from pinfold.workloads.model_size import (
+from pinfold.workloads.plan.capacity import ChunkedTrace
+from pinfold.workloads.plan.model_size import (
     CHUNK_TOKENS,
     KV_CACHE_DTYPES,
     KvLayout,
     load_kv_layout,
 )
-from pinfold.workloads.plan import ChunkedTrace
-from pinfold.workloads.prompts import CHARS_PER_TOKEN, PromptHasher
-from pinfold.workloads.trace import (
+from pinfold.workloads.traces.files import Progress, TraceError, UnreadableLine
+from pinfold.workloads.traces.formats import HASHES
+from pinfold.workloads.traces.prompts import CHARS_PER_TOKEN, PromptHasher
+from pinfold.workloads.traces.reader import (
     NO_TIME,
     TraceRequest,
     read_trace,
     sort_by_timestamp,
     split_into_chunks,
 )
-from pinfold.workloads.trace_file import Progress, TraceError, UnreadableLine
-from pinfold.workloads.trace_formats import HASHES
-from pinfold.workloads.trace_summary import TraceSummary
+from pinfold.workloads.traces.summary import TraceSummary
 
 DEFAULT_MODEL: Final = "8b"
 POSITIVE: Final = click.IntRange(1, 2**40)

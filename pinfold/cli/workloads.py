@@ -28,7 +28,7 @@ from pinfold.settings.units import format_rounded_size, parse_size_bytes
 if TYPE_CHECKING:
     from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
     from pinfold.workloads.report import Report
-    from pinfold.workloads.trace import TraceRequest
+    from pinfold.workloads.traces.reader import TraceRequest
 
 REQUESTS: Final = 900
 """How many requests the built-in generator makes by default."""
@@ -470,7 +470,7 @@ def run_soak_command(
     file descriptor leak, or an inconsistent client history.
     """
     from pinfold.workloads.demo import WorkloadOptions
-    from pinfold.workloads.soak import SoakRun
+    from pinfold.workloads.soak.run import SoakRun
 
     check_report_folder(report)
     options = WorkloadOptions(
@@ -488,7 +488,7 @@ def run_soak_command(
             [*command, "--clients", str(clients)],
             report,
         )
-    from pinfold.workloads.fault_soak import FaultSoak, parse_fault_kinds
+    from pinfold.workloads.soak.fault_soak import FaultSoak, parse_fault_kinds
 
     if _is_given("clients"):
         raise click.UsageError(

@@ -4,9 +4,9 @@
   failures.
 - `audit` compares the directory's metadata with the nodes' inventories.
 - `report` collects the results, and `plot` charts them.
-- `soak` adds `hold_checker`, whose groups must survive. `resource_usage` measures memory and open
-  files.
+- `resource_usage` measures memory and open files.
 - `embedded` replays a trace in one process.
-- `trace` reads traces, with `trace_file`, `trace_formats` and `prompts`. `generator` creates them.
-- `plan` estimates savings, from `cache_model`, `engine_caches` and `model_size`.
+- `traces/` reads and generates traces.
+- `soak/` runs the demo's workload for any duration, with repeated faults.
+- `plan/` estimates a trace's savings without a cluster.
 """

@@ -27,10 +27,10 @@ from pinfold.core.answers import Route
 from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
 from pinfold.core.commands import Describe, ReleaseRequest
 from pinfold.core.ids import GroupId, Peer
-from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.report import Tally
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.traces import generator
+from pinfold.workloads.traces.reader import TraceRequest
 from pinfold.workloads.workers import load_requests, read_parent_messages, send_to_parent
 
 T = TypeVar("T")

@@ -41,7 +41,7 @@ from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Pr
 from pinfold.workloads.report import Report, Sample, Tally
 from pinfold.workloads.resource_usage import read_process_resource_usage
 from pinfold.workloads.status_poller import StatusPoller
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.traces.reader import TraceRequest
 from pinfold.workloads.workers import (
     Worker,
     WorkerPool,

@@ -28,9 +28,9 @@ from pinfold.core.ids import Peer, Tier, slots_of
 from pinfold.core.plain import pack
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 from pinfold.system.clock import perf_counter, perf_counter_ns
-from pinfold.workloads import generator
 from pinfold.workloads.report import Report, Sample
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.traces import generator
+from pinfold.workloads.traces.reader import TraceRequest
 
 CLIENT = Peer("client/replay")
 PUT_TIMEOUT_MS = 60

@@ -32,9 +32,9 @@ from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
 from pinfold.system.clock import monotonic
 from pinfold.workloads.calls import Caller
-from pinfold.workloads.generator import RandomStream
 from pinfold.workloads.report import FaultRecord
 from pinfold.workloads.status_poller import StatusPoller, find_node_status
+from pinfold.workloads.traces.generator import RandomStream
 
 FaultStep = Callable[[], float]
 """A function that injects one fault, waits for recovery and returns the elapsed seconds."""

@@ -23,7 +23,7 @@ from pinfold.core.commands import CancelMove, ListGroups, Move, Replicate
 from pinfold.core.ids import Cause, GroupId, NodeName, Peer, State
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.client import ReplayingClient, WorkerOptions
-from pinfold.workloads.generator import RandomStream
+from pinfold.workloads.traces.generator import RandomStream
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 CALL_MS: Final = 3_000

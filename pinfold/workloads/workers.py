@@ -20,8 +20,8 @@ from attrs import define, field
 
 from pinfold.core.errors import WorldError
 from pinfold.system.clock import monotonic
-from pinfold.workloads import generator
-from pinfold.workloads.trace import TraceRequest, read_trace, sort_by_timestamp
+from pinfold.workloads.traces import generator
+from pinfold.workloads.traces.reader import TraceRequest, read_trace, sort_by_timestamp
 
 KILL_TIMEOUT_S: Final = 20.0
 """How long a killed child process may take to exit."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from pinfold.testing.chaos.cluster import ChaosCluster
-from pinfold.workloads.fault_soak import SCENARIOS, FaultScenario
+from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultScenario
 from tests.alerts.health_checks import run_command
 from tests.alerts.recording import Recorder, Recording
 from tests.support.seaweed import BUCKET, run_seaweed

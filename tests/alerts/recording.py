@@ -8,9 +8,9 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
-from pinfold.workloads.availability import OpenLoopLoad
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.fault_soak import FaultScenario, FaultSoak
+from pinfold.workloads.soak.availability import OpenLoopLoad
+from pinfold.workloads.soak.fault_soak import FaultScenario, FaultSoak
 from tests.alerts.health_checks import Verdict, check_doctor, check_status, list_unready
 
 ONSET_S = 12

@@ -40,7 +40,7 @@ def test_old_module_name_imports_from_renamed_package():
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
-    assert result.stdout == "pinfold.workloads.hold_checker pinfold.verify.checker.search\n"
+    assert result.stdout == "pinfold.workloads.soak.hold_checker pinfold.verify.checker.search\n"
 
 
 def test_old_module_path_runs_as_a_program():

@@ -20,7 +20,12 @@ from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Tier, manifest_has
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 from pinfold.workloads.audit import list_quiescence_blockers, load_stored_state, scan_shared_store
-from pinfold.workloads.generator import GroupTemplate, generate_requests, make_groups, make_payload
+from pinfold.workloads.traces.generator import (
+    GroupTemplate,
+    generate_requests,
+    make_groups,
+    make_payload,
+)
 
 CLIENT = Peer("client/a")
 N1 = NodeName("n1")

@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import pytest
 
 from pinfold.processes.cluster import LocalCluster
-from pinfold.workloads.trace import TraceRequest, read_trace
+from pinfold.workloads.traces.reader import TraceRequest, read_trace
 from tests.engines.helpers import (
     SLOW,
     request_completion,

@@ -80,7 +80,7 @@ MULTI_MODULE_LIBRARIES = {
     ),
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
-    "transformers": ("pinfold/engines/transformers.py", "pinfold/workloads/prompts.py"),
+    "transformers": ("pinfold/engines/transformers.py", "pinfold/workloads/traces/prompts.py"),
     "transitions": ("pinfold/verify/lifecycle.py", "pinfold/verify/course/"),
     "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
     "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),

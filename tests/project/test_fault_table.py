@@ -5,7 +5,7 @@ import re
 
 from pinfold.testing import ChaosCluster
 from pinfold.testing.chaos.cluster import RESOURCES
-from pinfold.workloads import fault_soak
+from pinfold.workloads.soak import fault_soak
 from tests.alerts import faults
 from tests.alerts.faults import EVENTS, ROUTINE_WORK
 from tests.alerts.health_checks import read_table

@@ -2,7 +2,7 @@
 
 import json
 
-from pinfold.workloads.trace import NO_TIME, TraceRequest
+from pinfold.workloads.traces.reader import NO_TIME, TraceRequest
 
 
 def write_trace(path, requests):

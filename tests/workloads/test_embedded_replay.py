@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
-from pinfold.workloads.generator import WorkloadShape, generate_requests
 from pinfold.workloads.report import Report
-from pinfold.workloads.trace import TraceRequest, read_trace
+from pinfold.workloads.traces.generator import WorkloadShape, generate_requests
+from pinfold.workloads.traces.reader import TraceRequest, read_trace
 from tests.support.reference_cache import Prefix, ReferenceCache
 from tests.workloads.test_reference_cache import NaiveCache
 
@@ -181,7 +181,8 @@ def test_cost_policy_evicts_without_violations() -> None:
 
 def test_replay_digest_is_independent_of_hash_seed() -> None:
     code = (
-        "from pinfold.workloads.embedded import *; from pinfold.workloads.generator import *;"
+        "from pinfold.workloads.embedded import *;"
+        "from pinfold.workloads.traces.generator import *;"
         "job = EmbeddedOptions(group_blocks=2, capacity=60, with_bytes=True, block_bytes=256);"
         "print(EmbeddedRun(job, generate_requests(7, 25)).run().settings['digest'])"
     )

@@ -4,11 +4,11 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.core.errors import Refusal
-from pinfold.workloads import fault_soak, steal_time
-from pinfold.workloads.availability import ScoredCall, ServiceScore, score_availability
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
+from pinfold.workloads.soak import fault_soak, steal_time
+from pinfold.workloads.soak.availability import ScoredCall, ServiceScore, score_availability
+from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 
 
 def make_call_results_for_availability_score(

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.core.ids import GroupId, group_id
-from pinfold.workloads.generator import (
+from pinfold.workloads.traces.generator import (
     GroupTemplate,
     RandomStream,
     WorkloadShape,
@@ -21,7 +21,7 @@ from pinfold.workloads.generator import (
     make_payload,
     split_chunks,
 )
-from pinfold.workloads.trace import BLOCK_TOKENS, parse_request
+from pinfold.workloads.traces.reader import BLOCK_TOKENS, parse_request
 from tests.support.trace_files import format_trace_line
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -91,7 +91,7 @@ def test_generated_requests_vary_by_seed_and_share_system_prompts() -> None:
 def test_generated_workload_is_independent_of_hash_seed() -> None:
     code = (
         "from hashlib import sha256; from tests.support.trace_files import format_trace_line;"
-        "from pinfold.workloads.generator import *;"
+        "from pinfold.workloads.traces.generator import *;"
         "d = sha256(''.join(format_trace_line(r) for r in generate_requests(7, 300)).encode());"
         "d.update(make_payload(b'g' * 16, 3, 5000)); print(d.hexdigest())"
     )

@@ -9,7 +9,7 @@ from benchmarks.engine_cluster import ENGINE, EngineCluster
 from pinfold.core import commands as commands
 from pinfold.core.client.calls import Do
 from pinfold.core.directory.state import StoreSpec
-from pinfold.workloads.cache_model import simulate_ideal_lru
+from pinfold.workloads.plan.cache_model import simulate_ideal_lru
 
 FOUR_NODES = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
 HEAD = ["system 0", "system 1", "system 2"]

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from pinfold.cli.root import run
-from pinfold.workloads.model_size import count_prompt_bytes, load_kv_layout
+from pinfold.workloads.plan.model_size import count_prompt_bytes, load_kv_layout
 
 LLAMA = {
     "num_hidden_layers": 32,

@@ -22,7 +22,7 @@ def trace_file_fixture(tmp_path):
 
 @pytest.mark.parametrize("parallel_from", [1, 1_000])
 def test_plan_reports_hit_rate_per_capacity(trace, capsys, monkeypatch, parallel_from):
-    monkeypatch.setattr("pinfold.workloads.plan.PARALLEL_CHUNKS", parallel_from)
+    monkeypatch.setattr("pinfold.workloads.plan.capacity.PARALLEL_CHUNKS", parallel_from)
     assert run(["plan", trace, "--json", "--capacity", "1GiB", "--capacity", "128MiB"]) == 0
     plan = json.loads(capsys.readouterr().out)
     assert (plan["chunks"], plan["working_set_bytes"], plan["unbounded_hit_rate"]) == (

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from pinfold.cli.root import run
-from pinfold.workloads.prompts import PromptHasher
-from pinfold.workloads.trace import read_trace, sort_by_timestamp
+from pinfold.workloads.traces.prompts import PromptHasher
+from pinfold.workloads.traces.reader import read_trace, sort_by_timestamp
 
 SECRET = "secret "
 TEXT = SECRET * 300

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.workloads.generator import RandomStream, WorkloadShape, generate_requests
-from pinfold.workloads.trace import read_trace
+from pinfold.workloads.traces.generator import RandomStream, WorkloadShape, generate_requests
+from pinfold.workloads.traces.reader import read_trace
 from tests.support.reference_cache import Prefix, ReferenceCache, replay
 
 

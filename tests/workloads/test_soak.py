@@ -19,11 +19,16 @@ from pinfold.core.ids import CopyId, GroupId, HoldId, Key, Layout, NodeName, Rol
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.client import WorkerOptions
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.generator import make_payload
-from pinfold.workloads.hold_checker import UNREADABLE_LIMIT_S, HoldChecker
 from pinfold.workloads.report import Report, Sample
 from pinfold.workloads.resource_usage import Usage, compute_usage_growth
-from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, find_groups_at_risk, scan_disk_copies
+from pinfold.workloads.soak.hold_checker import UNREADABLE_LIMIT_S, HoldChecker
+from pinfold.workloads.soak.run import (
+    LOSS_NODE_KILLED,
+    SoakRun,
+    find_groups_at_risk,
+    scan_disk_copies,
+)
+from pinfold.workloads.traces.generator import make_payload
 from tests.workloads.test_demo import run_pinfold
 
 MB = 1 << 20

@@ -14,14 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.core.errors import PinfoldError
-from pinfold.workloads import trace, trace_file
-from pinfold.workloads.trace import (
+from pinfold.workloads.traces import files, reader
+from pinfold.workloads.traces.reader import (
     TraceError,
     TraceRequest,
     parse_request,
     read_trace,
 )
-from pinfold.workloads.trace_summary import TraceSummary
+from pinfold.workloads.traces.summary import TraceSummary
 from tests.support.open_files import list_open_files
 from tests.support.trace_files import format_trace_line, write_trace
 
@@ -122,10 +122,10 @@ def test_malformed_trace_line_error_names_file_and_line(tmp_path: Path, case: st
 
 @pytest.mark.parametrize("case", ["not JSON", "too few"])
 def test_error_after_the_sample_closes_the_trace(tmp_path, case):
-    path = write_lines(tmp_path, *[make_trace_line()] * trace.SAMPLE_REQUESTS, BAD[case][0])
+    path = write_lines(tmp_path, *[make_trace_line()] * reader.SAMPLE_REQUESTS, BAD[case][0])
     with pytest.raises(TraceError) as caught:
         list(read_trace(path))
-    assert caught.value.line == trace.SAMPLE_REQUESTS + 1
+    assert caught.value.line == reader.SAMPLE_REQUESTS + 1
     assert list_open_files(tmp_path) == []
 
 
@@ -138,7 +138,7 @@ def test_endless_trace_line_is_not_read_into_memory(tmp_path: Path) -> None:
 
 
 def test_trace_line_at_length_limit_is_read(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(trace_file, "LINE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(files, "LINE_BYTES_MAX", 1_000)
     full = make_trace_line().ljust(1_000)
     with pytest.raises(TraceError, match=":2: the line is longer than 1000 bytes"):
         list(read_trace(write_lines(tmp_path, full, full + b" ")))
@@ -164,7 +164,7 @@ def test_arbitrary_bytes_raise_only_trace_error(data: bytes) -> None:
         parse_request(data, "f", 1)
 
 
-counts = st.integers(0, trace.INT_MAX)
+counts = st.integers(0, reader.INT_MAX)
 
 
 @given(
@@ -219,7 +219,7 @@ def test_compression_and_encoding_do_not_change_a_trace(tmp_path, save):
 
 @pytest.mark.parametrize("indent", [None, 2])
 def test_json_array_is_read_in_pieces(tmp_path, monkeypatch, indent):
-    monkeypatch.setattr(trace_file, "_READ_CHARS", 7)
+    monkeypatch.setattr(files, "_READ_CHARS", 7)
     records = [GOOD | {"note": "], {\n" * n} for n in range(20)]
     path = write_lines(tmp_path, json.dumps(records, indent=indent).encode())
     assert list(read_trace(path)) == [TraceRequest(5, 1025, 7, (3, 1, 4))] * 20
@@ -231,7 +231,7 @@ def test_json_array_is_read_in_pieces(tmp_path, monkeypatch, indent):
 
 @pytest.mark.parametrize("case", [*BAD, "too long"])
 def test_unreadable_line_is_skipped_and_counted(tmp_path, monkeypatch, case):
-    monkeypatch.setattr(trace_file, "LINE_BYTES_MAX", 300_000)
+    monkeypatch.setattr(files, "LINE_BYTES_MAX", 300_000)
     bad = BAD[case][0] if case in BAD else make_trace_line().ljust(400_000) + make_trace_line()
     path = write_lines(tmp_path, make_trace_line(), bad, make_trace_line(), bad)
     summary = TraceSummary()
@@ -278,7 +278,7 @@ def test_trace_requests_are_ordered_by_time(tmp_path, times):
         tmp_path,
         *(make_trace_line(timestamp=time, output_length=i) for i, time in enumerate(times)),
     )
-    assert [request.output_length for request in trace.sort_by_timestamp(read_trace(path))] == [
+    assert [request.output_length for request in reader.sort_by_timestamp(read_trace(path))] == [
         2,
         0,
         1,

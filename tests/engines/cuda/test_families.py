@@ -6,7 +6,7 @@ import pytest
 
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.workloads.model_size import count_prompt_bytes
+from pinfold.workloads.plan.model_size import count_prompt_bytes
 from tests.compatibility.releases import extract_release
 from tests.engines.cuda.families import FAMILIES, TWO_RANKS
 from tests.engines.cuda.forked import NEEDS_STAND_IN, run_scenario

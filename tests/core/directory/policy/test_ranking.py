@@ -14,7 +14,7 @@ from pinfold.core.directory.policy.policies import POLICIES, Candidate
 from pinfold.core.directory.state import AccessStats
 from pinfold.core.ids import RETIRING, State
 from pinfold.core.limits import TenantLimits
-from pinfold.workloads.cache_model import (
+from pinfold.workloads.plan.cache_model import (
     make_group_ids,
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,

@@ -23,11 +23,11 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, NodeName, Role
 from pinfold.metrics import DIRECTORY
 from pinfold.system.clock import monotonic
-from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.client import CHAIN_CHUNKS, ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.demo import NODES, STORE
 from pinfold.workloads.faults import RECOVER_S
+from pinfold.workloads.traces import generator
 
 CALLS_PER_S: Final = 30
 TIMEOUT_MS: Final = 2_000

@@ -39,15 +39,15 @@ from pinfold.settings.keys import key_file_path
 from pinfold.system.clock import monotonic, wall_time_ns
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
 from pinfold.transport.channel import find_cipher
-from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.calls import Caller
 from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
 from pinfold.workloads.faults import RECOVER_S
 from pinfold.workloads.report import FaultRecord, Sample
 from pinfold.workloads.resource_usage import read_process_resource_usage
-from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
+from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall, score_availability
+from pinfold.workloads.soak.run import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
+from pinfold.workloads.soak.steal_time import measure_stolen_share, read_cpu_ticks
 from pinfold.workloads.status_poller import StatusPoller
-from pinfold.workloads.steal_time import measure_stolen_share, read_cpu_ticks
 from pinfold.workloads.workers import run_module
 
 SETTINGS: Final = {

@@ -9,8 +9,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from pinfold.workloads.chats import Chat, convert_to_chat, detect_chat_api
-from pinfold.workloads.trace_file import BadRecord, Row, TraceError
+from pinfold.workloads.traces.chats import Chat, convert_to_chat, detect_chat_api
+from pinfold.workloads.traces.files import BadRecord, Row, TraceError
 
 CHARS_PER_TOKEN: Final = 4.0
 PROMPT_BLOCK_TOKENS: Final = 16

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from attrs import frozen
 
-from pinfold.workloads.cache_model import IdealLru
-from pinfold.workloads.trace import TraceRequest, split_into_chunks
+from pinfold.workloads.plan.cache_model import IdealLru
+from pinfold.workloads.traces.reader import TraceRequest, split_into_chunks
 
 STICKY: Final = "sticky"
 PREFIX: Final = "prefix"

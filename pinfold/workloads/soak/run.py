@@ -56,8 +56,8 @@ from pinfold.workloads.faults import (
     PinHolder,
     Progress,
 )
-from pinfold.workloads.generator import RandomStream
 from pinfold.workloads.status_poller import StatusPoller, find_node_status
+from pinfold.workloads.traces.generator import RandomStream
 from pinfold.workloads.workers import Worker, WorkerPool, run_module
 
 LOSS_NODE_KILLED: Final = "in the memory of a node that was killed"
@@ -382,7 +382,7 @@ class SoakRun(WorkloadRun):
     def _start_helper_processes(self, pool: WorkerPool, cluster: LocalCluster) -> None:
         super()._start_helper_processes(pool, cluster)
         worker_options = asdict(self._make_worker_options(cluster, "keeper", 0))
-        self._start_worker(pool, "keeper", "hold_checker", worker_options, "keep")
+        self._start_worker(pool, "keeper", "soak.hold_checker", worker_options, "keep")
 
     def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
         super()._on_worker_message(worker, message)

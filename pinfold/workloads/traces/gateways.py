@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from pinfold.workloads.trace_file import Row
+from pinfold.workloads.traces.files import Row
 
 _ENVELOPES: Final = (
     "model_parameters",

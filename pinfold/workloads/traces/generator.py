@@ -19,7 +19,7 @@ from pinfold.core.answers import PrefixPinned, Route
 from pinfold.core.client.calls import Op, PutGroup
 from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.core.prng import GAMMA, splitmix64
-from pinfold.workloads.trace import BLOCK_TOKENS, TraceRequest
+from pinfold.workloads.traces.reader import BLOCK_TOKENS, TraceRequest
 
 T = TypeVar("T")
 

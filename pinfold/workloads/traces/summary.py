@@ -7,7 +7,7 @@ from typing import Final
 
 from attrs import Factory, define
 
-from pinfold.workloads.trace_formats import SHAREGPT
+from pinfold.workloads.traces.formats import SHAREGPT
 
 TOKEN_ERROR_MAX: Final = 0.2
 """A larger difference from the stated prompt tokens gets a warning."""

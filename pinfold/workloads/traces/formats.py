@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from pinfold.workloads.chats import detect_chat_api
-from pinfold.workloads.gateways import find_stated_tokens, is_model_call, unwrap_request
-from pinfold.workloads.trace_file import ONLY_LENGTHS, WORD, BadRecord
-from pinfold.workloads.trace_file import Row as Row
+from pinfold.workloads.traces.chats import detect_chat_api
+from pinfold.workloads.traces.files import ONLY_LENGTHS, WORD, BadRecord
+from pinfold.workloads.traces.files import Row as Row
+from pinfold.workloads.traces.gateways import find_stated_tokens, is_model_call, unwrap_request
 
 HASHES: Final = "block hashes"
 SHAREGPT: Final = "ShareGPT conversations"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from pinfold.workloads.trace_file import BadRecord, Row
+from pinfold.workloads.traces.files import BadRecord, Row
 
 CHAT_API: Final = "Chat Completions"
 MESSAGES_API: Final = "Messages API"

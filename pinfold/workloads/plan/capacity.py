@@ -17,16 +17,16 @@ from attrs import frozen
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
 from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
-from pinfold.workloads.cache_model import (
+from pinfold.workloads.plan.cache_model import (
     make_group_ids,
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
-from pinfold.workloads.engine_caches import ROUND_ROBIN, Engines, simulate_engine_hits
-from pinfold.workloads.sessions import Sessions
-from pinfold.workloads.trace import TraceRequest, split_into_chunks
-from pinfold.workloads.trace_file import Progress
-from pinfold.workloads.trace_summary import TraceSummary
+from pinfold.workloads.plan.engine_caches import ROUND_ROBIN, Engines, simulate_engine_hits
+from pinfold.workloads.plan.sessions import Sessions
+from pinfold.workloads.traces.files import Progress
+from pinfold.workloads.traces.reader import TraceRequest, split_into_chunks
+from pinfold.workloads.traces.summary import TraceSummary
 
 DEFAULT_ROWS: Final = 8
 PARALLEL_CHUNKS: Final = 50_000

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from attrs import frozen
 
 from pinfold.settings.units import format_rounded_size
-from pinfold.workloads.model_config import (
+from pinfold.workloads.plan.model_config import (
     COMPRESSED_4,
     COMPRESSED_128,
     FULL,

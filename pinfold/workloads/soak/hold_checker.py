@@ -21,7 +21,6 @@ from pinfold.core.client.calls import Do, GetGroup, PutDone
 from pinfold.core.commands import Ref, ReleaseRequest, Unref
 from pinfold.core.ids import GroupId, HoldId, NodeName, State
 from pinfold.system.clock import monotonic
-from pinfold.workloads import generator
 from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.client import (
     CHAIN_CHUNKS,
@@ -30,6 +29,7 @@ from pinfold.workloads.client import (
     WorkerOptions,
     split_batches,
 )
+from pinfold.workloads.traces import generator
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 PUTS_PER_REQUEST: Final = 16

@@ -2,7 +2,7 @@
 
     {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
 
-`trace_formats` converts other records to such rows, and `prompts` hashes text. A hash may cover
+`formats` converts other records to such rows, and `prompts` hashes text. A hash may cover
 only its block, or all earlier blocks too. The reader streams. It stops at the first invalid line
 with an error that names it, or skips and counts such lines.
 """
@@ -19,9 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from attrs import define, evolve
 
-from pinfold.workloads.prompts import PROMPT_BLOCK_TOKENS, PromptHasher, hash_to_id
-from pinfold.workloads.trace_file import LINE_BYTES_MAX as LINE_BYTES_MAX
-from pinfold.workloads.trace_file import (
+from pinfold.workloads.traces.files import LINE_BYTES_MAX as LINE_BYTES_MAX
+from pinfold.workloads.traces.files import (
     BadRecord,
     Progress,
     Row,
@@ -29,9 +28,10 @@ from pinfold.workloads.trace_file import (
     decode_record,
     read_lines,
 )
-from pinfold.workloads.trace_file import TraceError as TraceError
-from pinfold.workloads.trace_formats import convert_record, find_session_id
-from pinfold.workloads.trace_summary import TraceSummary
+from pinfold.workloads.traces.files import TraceError as TraceError
+from pinfold.workloads.traces.formats import convert_record, find_session_id
+from pinfold.workloads.traces.prompts import PROMPT_BLOCK_TOKENS, PromptHasher, hash_to_id
+from pinfold.workloads.traces.summary import TraceSummary
 
 BLOCK_TOKENS: Final = 512
 """Prompt tokens per hash ID. The last block of a prompt may have fewer."""

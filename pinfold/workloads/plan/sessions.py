@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from attrs import evolve
 
-from pinfold.workloads.engine_caches import IMBALANCE_RATIO
-from pinfold.workloads.trace import TraceRequest
+from pinfold.workloads.plan.engine_caches import IMBALANCE_RATIO
+from pinfold.workloads.traces.reader import TraceRequest
 
 _FEW_REQUESTS: Final = 16
 """An identifier with at most this many requests is too small to judge by their prompts."""
