@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import log_progress
-from pinfold.engines import loads
+from pinfold.engines.transfer import loads
 from pinfold.engines.vllm import worker
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.compatibility.releases import COMMITS, ROOT, extract_release, run_python

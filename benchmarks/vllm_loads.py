@@ -28,9 +28,9 @@ from benchmarks.busy_engine_probe import HIDE_UNIX_SOCKETS
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.measure import log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
-from pinfold.engines import transfer_process
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.paged import Piece
+from pinfold.engines.transfer import process as transfer_process
+from pinfold.engines.transfer.paged import Piece
 from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
 from pinfold.engines.vllm.transfer import Transfer

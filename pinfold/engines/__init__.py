@@ -1,7 +1,7 @@
 """Adapters that let serving engines keep their KV cache in pinfold.
 
-Each engine imports its own adapter through its configuration. `chunks`, `identity` and `inventory`
-depend on no engine.
+Each engine imports its own adapter through its configuration: `vllm`, `sglang`, `transformers` or
+`lmcache`. All other modules and packages depend on no engine.
 """
 
 from pinfold.system.platforms import require_linux

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pinfold.engines.classification import Classification
+from pinfold.engines.identity.classification import Classification
 
 TABLE = """
 [[neutral]]

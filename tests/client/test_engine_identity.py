@@ -11,8 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from pinfold.engines import identity
 from pinfold.engines.identity import Identity, Unidentified, check_version, identify_model_weights
+from pinfold.engines.identity import model as identity
 
 TICK_S = 0.02
 """A delay in seconds that exceeds the granularity of file timestamps."""

@@ -11,10 +11,10 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 import torch
 
 from pinfold.embed.local import LocalCache
-from pinfold.engines import loads
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.jobs import Job, Shard
-from pinfold.engines.paged import CpuCopier, Piece
+from pinfold.engines.transfer import loads
+from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.paged import CpuCopier, Piece
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
 from tests.support.processes import wait_until

@@ -3,7 +3,7 @@
 import pytest
 
 from pinfold.engines.identity import Identity, Weights
-from pinfold.engines.weight_tracker import WeightTracker
+from pinfold.engines.identity.weight_tracker import WeightTracker
 from tests.support.processes import wait_until
 
 
@@ -102,7 +102,7 @@ def test_name_that_contradicts_the_checksum_warns(tmp_path, caplog, name, checks
 
 def test_checksum_sees_every_byte_of_every_weight(monkeypatch):
     torch = pytest.importorskip("torch", reason="needs torch: make torch")
-    from pinfold.engines import weight_checksum
+    from pinfold.engines.identity import weight_checksum
 
     monkeypatch.setattr(weight_checksum, "SLICE_BYTES", 16)
     model = torch.nn.Sequential(torch.nn.Linear(3, 4, dtype=torch.bfloat16))

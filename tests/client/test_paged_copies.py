@@ -8,7 +8,7 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 
 import torch
 
-from pinfold.engines.paged import (
+from pinfold.engines.transfer.paged import (
     CpuCopier,
     GpuCopier,
     Piece,
@@ -86,7 +86,7 @@ def test_chunk_of_layerless_kv_group_is_zero_filled():
 
 
 def test_gpu_and_cpu_copy_the_same_bytes(gpu, monkeypatch):
-    monkeypatch.setattr("pinfold.engines.paged.RANGES_MAX", 3)
+    monkeypatch.setattr("pinfold.engines.transfer.paged.RANGES_MAX", 3)
     initial = torch.randint(100, (BLOCKS, 64), dtype=torch.int8)
 
     def copy_out_and_in(device, kind, *args):

@@ -14,11 +14,11 @@ import pytest
 from pinfold.backends.tiers.slab import create_memfd
 from pinfold.core.answers import Route
 from pinfold.core.ids import CopyId, Tier
-from pinfold.engines import transfer_process
-from pinfold.engines.batches import Batch, BatchMover
-from pinfold.engines.framing import pack_route, unpack_route
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.transfer_process import TransferProcess
+from pinfold.engines.transfer import process as transfer_process
+from pinfold.engines.transfer.batches import Batch, BatchMover
+from pinfold.engines.transfer.framing import pack_route, unpack_route
+from pinfold.engines.transfer.process import TransferProcess
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.processes import wait_until
 
@@ -82,7 +82,7 @@ def exists(pid):
 def replace_move(monkeypatch, expression):
     """Make the process evaluate this instead of moving a batch."""
     flag, program = transfer_process.PROGRAM
-    imports = "import logging, time; from pinfold.engines.batches import BatchMover"
+    imports = "import logging, time; from pinfold.engines.transfer.batches import BatchMover"
     replacement = f"BatchMover.move = lambda *_: {expression}"
     monkeypatch.setattr(transfer_process, "PROGRAM", (flag, f"{imports}; {replacement}; {program}"))
 

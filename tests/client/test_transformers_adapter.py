@@ -207,7 +207,7 @@ def test_each_lora_adapter_has_its_own_prefixes(cache):
 def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
     cache, monkeypatch, name, fault, test
 ):
-    monkeypatch.setattr(import_module("pinfold.engines.live_weights"), name, fault)
+    monkeypatch.setattr(import_module("pinfold.engines.identity.live_weights"), name, fault)
     with pytest.raises(AssertionError):
         test(cache)
 

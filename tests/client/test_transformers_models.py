@@ -8,7 +8,7 @@ import pytest
 if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
-from pinfold.engines.transformers_models import ADAPTER_TYPES, MODEL_TYPES
+from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
     cache_fixture,
@@ -172,7 +172,7 @@ def test_renamed_switch_of_peft_is_refused(cache):
 
 def test_untested_transformers_version_logs_a_warning(cache, monkeypatch, caplog):
     model = make_tiny_model()
-    adapter = import_module("pinfold.engines.transformers")
+    adapter = import_module("pinfold.engines.transformers.prefix_cache")
     monkeypatch.setattr(adapter._transformers, "__version__", "5.99.0")
     make_prefix_cache(model, cache)
     (warning,) = list_engine_warnings(caplog)

@@ -21,8 +21,8 @@ NEED_TORCH += (".engines.stores", ".engines.transfers")
 @pytest.mark.parametrize("old", RELEASED)
 def test_old_import_path_gives_the_same_module(old):
     if ENGINES & set(old.split(".")):  # needs an engine, so check only that the file exists
-        assert resolve_moved_module_path(old) == old
-        path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
+        current = resolve_moved_module_path(old)
+        path = Path(import_module("pinfold").__file__).parents[1] / current.replace(".", "/")
         assert path.is_dir() or path.with_suffix(".py").is_file()
         return
     if old.endswith(NEED_TORCH):

@@ -6,11 +6,11 @@ import signal
 from collections import Counter
 from io import BytesIO
 
-from pinfold.engines import loads
-from pinfold.engines.batches import Batch
-from pinfold.engines.framing import read_frame
-from pinfold.engines.paged import CpuCopier
-from pinfold.engines.transfers import Transfers
+from pinfold.engines.transfer import loads
+from pinfold.engines.transfer.batches import Batch
+from pinfold.engines.transfer.framing import read_frame
+from pinfold.engines.transfer.paged import CpuCopier
+from pinfold.engines.transfer.transfers import Transfers
 
 LOAD = Transfers.load
 SKIPPED_S = []
@@ -52,7 +52,7 @@ class WorkerFaults:
 
     def signal_transfer_process(self, work, number, rank):
         """Send it a signal once it has the next batch to "load" or "store". Return its ID."""
-        from pinfold.engines.transfer_process import _Child
+        from pinfold.engines.transfer.process import _Child
 
         [child] = [
             each
@@ -68,7 +68,7 @@ class WorkerFaults:
 
     def drop_stores_after(self, count):
         """Drop each store after `count` chunks, as a step that needs its blocks does."""
-        from pinfold.engines.stores import StorePipeline
+        from pinfold.engines.transfer.stores import StorePipeline
 
         copy_next = StorePipeline._copy_next
         copied = Counter()

@@ -26,10 +26,11 @@ def use_tcp(_):
 def use_adapters_of(tree, _):
     """Import `pinfold.engines` from another checkout."""
     import_module("pinfold.engines").__path__[:] = [f"{tree}/pinfold/engines"]
+    import_module("pinfold.moved").MOVED.pop("pinfold.engines", None)  # it has the old paths
 
 
 def break_transfer_process(_):
-    import_module("pinfold.engines.transfer_process").PROGRAM = "-c", "import missing_module"
+    import_module("pinfold.engines.transfer.process").PROGRAM = "-c", "import missing_module"
 
 
 def import_from(folder, _):
@@ -38,7 +39,7 @@ def import_from(folder, _):
 
 def skip_last_layer_in_loads(_):
     """A mutant: once the self-test has passed, loads leave out the last layer, a draft model's."""
-    from pinfold.engines.loads import LoadPipeline
+    from pinfold.engines.transfer.loads import LoadPipeline
 
     upload = LoadPipeline._upload
 
@@ -175,7 +176,7 @@ def ignore_probes(_):
 
 def limit_load_rate(_, chunk_s):
     """Load as through one link that takes this long for each chunk."""
-    from pinfold.engines.transfers import Transfers
+    from pinfold.engines.transfer.transfers import Transfers
 
     load = Transfers.load
     link = Lock()

@@ -119,7 +119,7 @@ def test_sglang_without_a_hooked_name_is_refused(storage_factory, monkeypatch, p
 
 
 def test_request_about_weights_is_an_update_unless_known():
-    from pinfold.engines.sglang_hooks import may_change_weights
+    from pinfold.engines.sglang.hooks import may_change_weights
 
     for name in ("PluginWeightUpdateReqInput", "PatchWeightsReqInput"):
         assert may_change_weights(type(name, (), {})())
@@ -162,7 +162,7 @@ def test_changed_pool_or_backup_rule_is_refused(storage_factory, monkeypatch):
 def test_failed_import_names_the_sglang_version(monkeypatch):
     from sglang.version import __version__
 
-    monkeypatch.delitem(sys.modules, "pinfold.engines.sglang", raising=False)
+    monkeypatch.delitem(sys.modules, "pinfold.engines.sglang.storage", raising=False)
     monkeypatch.delattr("sglang.srt.mem_cache.hicache_storage.PoolHitPolicy")
     with pytest.raises(ImportError, match=f"cannot use SGLang {__version__}: .*PoolHitPolicy"):
-        importlib.import_module("pinfold.engines.sglang")
+        _ = importlib.import_module("pinfold.engines.sglang").PinfoldStorage

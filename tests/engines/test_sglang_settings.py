@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 import pinfold.engines
+from pinfold.moved import MOVED
 from tests.compatibility.releases import COMMITS, extract_release
 from tests.engines.helpers import make_model, require_engine
 from tests.engines.patches import use_adapters_of
@@ -83,7 +84,7 @@ def test_every_argument_and_variable_is_classified():
     from sglang.srt.environ import Envs
     from sglang.srt.server_args import ServerArgs
 
-    from pinfold.engines.sglang_settings import SETTINGS
+    from pinfold.engines.sglang.settings import SETTINGS
 
     names = [f"args.{name}" for name in ServerArgs.__struct_fields__]
     names += [f"envs.{name}" for name in vars(Envs) if not name.startswith("_")]
@@ -172,7 +173,7 @@ def test_cpu_experts_are_identified_by_content(start, tmp_path):
 def test_unclassified_settings_split_servers_and_no_secret_is_logged(start, caplog, monkeypatch):
     from sglang.srt.environ import Envs, EnvStr
 
-    from pinfold.engines.sglang_settings import SETTINGS
+    from pinfold.engines.sglang.settings import SETTINGS
 
     # One variable and one argument, as a newer SGLang would add them.
     variable = EnvStr(None)
@@ -204,6 +205,7 @@ def use_release_0_6(tree):
     current = [name for name in sys.modules if name.startswith("pinfold.engines.")]
     with (
         patch.dict(sys.modules),
+        patch.dict(MOVED),
         patch.dict(vars(pinfold.engines), __path__=[]),
     ):
         for name in current:

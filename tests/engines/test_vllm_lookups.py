@@ -21,7 +21,7 @@ def long_timeouts(monkeypatch):
     """A busy host must not turn a hit into a miss."""
     monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
     monkeypatch.setattr("pinfold.engines.lookups.LOOKUP_WAIT_S", 60)
-    monkeypatch.setattr("pinfold.engines.loads.LOAD_TIMEOUT_MS", 60_000)
+    monkeypatch.setattr("pinfold.engines.transfer.loads.LOAD_TIMEOUT_MS", 60_000)
     monkeypatch.setattr("pinfold.engines.vllm.worker.FLUSH_WAIT_S", 60)
 
 

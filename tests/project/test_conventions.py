@@ -74,13 +74,16 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 # is needed by every command in pinfold/cli/, and by nothing outside it.
 MULTI_MODULE_LIBRARIES = {
     "sglang": (
-        "pinfold/engines/sglang.py",
-        "pinfold/engines/sglang_hooks.py",
-        "pinfold/engines/sglang_settings.py",
+        "pinfold/engines/sglang/storage.py",
+        "pinfold/engines/sglang/hooks.py",
+        "pinfold/engines/sglang/settings.py",
     ),
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
-    "transformers": ("pinfold/engines/transformers.py", "pinfold/workloads/traces/prompts.py"),
+    "transformers": (
+        "pinfold/engines/transformers/prefix_cache.py",
+        "pinfold/workloads/traces/prompts.py",
+    ),
     "transitions": ("pinfold/verify/lifecycle.py", "pinfold/verify/course/"),
     "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
     "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-ADAPTERS = {"vllm": "vllm/tested.py", "sglang": "sglang.py", "lmcache": "lmcache.py"}
+ADAPTERS = {"vllm": "vllm/tested.py", "sglang": "sglang/storage.py", "lmcache": "lmcache.py"}
 
 
 def find_in_file(pattern, path):

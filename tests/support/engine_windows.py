@@ -3,8 +3,8 @@
 from pinfold.engines.chunks import LOG
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.paged import TransferWindow
-from pinfold.engines.transfers import Transfers
+from pinfold.engines.transfer.paged import TransferWindow
+from pinfold.engines.transfer.transfers import Transfers
 
 TEMPLATE = KeyTemplate("t", ("m", "r"), "", "", 1)
 

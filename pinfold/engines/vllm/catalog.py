@@ -17,7 +17,7 @@ from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.engines.lookups import KeyTemplate, Lookup, SharedAnswers
-from pinfold.engines.transfers import Transfers
+from pinfold.engines.transfer.transfers import Transfers
 from pinfold.engines.vllm.guards import find_connector_args_on_call_stack
 from pinfold.engines.vllm.model import (
     build_engine_identity,

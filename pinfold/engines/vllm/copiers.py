@@ -13,7 +13,7 @@ from typing import Any
 
 from vllm._custom_ops import swap_blocks_batch
 
-from pinfold.engines.paged import BlockCopier, CpuCopier, GpuCopier, TransferWindow
+from pinfold.engines.transfer.paged import BlockCopier, CpuCopier, GpuCopier, TransferWindow
 from pinfold.engines.vllm.compat import select_upload_function
 from pinfold.engines.vllm.model import log
 

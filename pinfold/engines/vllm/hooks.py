@@ -17,13 +17,13 @@ from inspect import ismethod, signature
 from typing import Any, Final
 
 from pinfold.engines.identity import hash_json_value
+from pinfold.engines.identity.weight_checksum import compute_weight_checksum
+from pinfold.engines.identity.weight_tracker import WeightTracker
 from pinfold.engines.vllm import fences
 from pinfold.engines.vllm.catalog import Catalog
 from pinfold.engines.vllm.compat import allow_repeated_reset
 from pinfold.engines.vllm.guards import find_objects_under_construction
 from pinfold.engines.vllm.model import describe_unsupported_vllm, log, require_vllm_attributes
-from pinfold.engines.weight_checksum import compute_weight_checksum
-from pinfold.engines.weight_tracker import WeightTracker
 
 UPDATE_CALLS: Final = (
     "load_model",

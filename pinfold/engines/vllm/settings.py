@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from vllm import envs
 
-from pinfold.engines.classification import Classification
+from pinfold.engines.identity.classification import Classification
 
 SETTINGS: Final = Classification(Path(__file__).with_suffix(".toml"))
 SECTIONS: Final = (

@@ -6,9 +6,9 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.engines.framing import PackedRoute
 from pinfold.engines.lookups import CachedShards, KeyTemplate
-from pinfold.engines.paged import Piece
+from pinfold.engines.transfer.framing import PackedRoute
+from pinfold.engines.transfer.paged import Piece
 
 LateAnswers = dict[int, CachedShards | None]
 """The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""

@@ -63,6 +63,7 @@ class SimulatedDevice:
 
     def install(self):
         """Call before the engine starts. Forked workers inherit the changes."""
+        # The adapters of earlier releases have only this path.
         from pinfold.engines.paged import BlockCopier, GpuCopier
         from pinfold.engines.vllm import hooks
 

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.engines.jobs import Job, Shard
 from pinfold.engines.lookups import CachedShards, KeyTemplate
-from pinfold.engines.paged import BlockCopier
-from pinfold.engines.transfers import Transfers
+from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.paged import BlockCopier
+from pinfold.engines.transfer.transfers import Transfers
 from pinfold.system.clock import monotonic
 
 STORE_TIMEOUT_MS: Final = 10_000

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from attrs import define, field
 
-from pinfold.engines.framing import PackedRoute
-from pinfold.engines.paged import Piece
+from pinfold.engines.transfer.framing import PackedRoute
+from pinfold.engines.transfer.paged import Piece
 from pinfold.system.clock import monotonic
 
 

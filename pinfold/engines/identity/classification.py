@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from pinfold.engines.identity import hash_json_value, to_plain_data
+from pinfold.engines.identity.model import hash_json_value, to_plain_data
 
 
 class Classification:

@@ -1,4 +1,4 @@
-"""The program of the transfer process, which `transfer_process.py` starts.
+"""The program of the transfer process, which `process.py` starts.
 
 Its arguments are the worker's process ID and the descriptors that it has inherited: the control
 socket, the two windows, and one socket for each thread. It reads its options from the control
@@ -20,8 +20,8 @@ from contextlib import suppress
 from threading import Thread
 from typing import Any, Final, NamedTuple
 
-from pinfold.engines.batches import Batch, BatchMover, Reply, take_all
-from pinfold.engines.framing import encode_frame, read_frame
+from pinfold.engines.transfer.batches import Batch, BatchMover, Reply, take_all
+from pinfold.engines.transfer.framing import encode_frame, read_frame
 from pinfold.system.clock import monotonic
 from pinfold.transport.huge_pages import map_huge_pages
 

@@ -10,13 +10,13 @@ from functools import partial
 from threading import Lock
 from typing import Any, Final
 
-from pinfold.engines.batches import Batch, BatchMover, Row, unpack_failure
 from pinfold.engines.chunks import shorten_switch_interval
 from pinfold.engines.health import Health
-from pinfold.engines.jobs import Shard
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.paged import TransferWindow
-from pinfold.engines.transfer_process import TransferProcess
+from pinfold.engines.transfer.batches import Batch, BatchMover, Row, unpack_failure
+from pinfold.engines.transfer.jobs import Shard
+from pinfold.engines.transfer.paged import TransferWindow
+from pinfold.engines.transfer.process import TransferProcess
 
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""

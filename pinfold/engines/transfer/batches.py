@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, cast
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal, RefusalReason
 from pinfold.engines.chunks import LOG, Chunks
-from pinfold.engines.framing import PackedRoute, unpack_route
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.transfer.framing import PackedRoute, unpack_route
 from pinfold.loops.client.loop import CallFailed
 
 Row = tuple[bytes, int, tuple[int, int], PackedRoute | None, bytes | None]

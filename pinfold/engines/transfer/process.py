@@ -19,11 +19,11 @@ from queue import SimpleQueue
 from threading import Condition, Event, Thread
 from typing import Any, BinaryIO, Final
 
-from pinfold.engines.batches import Batch, BatchMover, Reply
-from pinfold.engines.framing import encode_frame, read_frame
-from pinfold.engines.transfer_main import HEARTBEAT, HEARTBEAT_S, Response
+from pinfold.engines.transfer.batches import Batch, BatchMover, Reply
+from pinfold.engines.transfer.framing import encode_frame, read_frame
+from pinfold.engines.transfer.main import HEARTBEAT, HEARTBEAT_S, Response
 
-PROGRAM: Final = ("-c", "from pinfold.engines.transfer_main import main; main()")
+PROGRAM: Final = ("-c", "from pinfold.engines.transfer.main import main; main()")
 START_S: Final = 120.0
 RESTART_PAUSE_S: Final = 0.5
 """Keeps a process that dies again and again from taking a whole core."""

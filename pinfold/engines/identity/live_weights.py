@@ -12,7 +12,7 @@ from typing import Any, Final
 import torch
 
 from pinfold.backends.tensors import Streams, is_dense
-from pinfold.engines.identity import Unidentified, hash_json_value
+from pinfold.engines.identity.model import Unidentified, hash_json_value
 from pinfold.engines.versions import require_attributes
 
 SAMPLES: Final = 16

@@ -16,7 +16,7 @@ from typing import Any, Final
 import torch
 
 from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
-from pinfold.engines.identity import hash_json_value
+from pinfold.engines.identity.model import hash_json_value
 
 SLICE_BYTES: Final = 8 * 2**20
 PROBE_ROWS: Final = 16

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.engines.jobs import Job, Shard
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.paged import BlockCopier
-from pinfold.engines.transfers import LOAD_TIMEOUT_MS, Transfers
+from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.paged import BlockCopier
+from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, Transfers
 from pinfold.system.clock import monotonic
 
 BATCH_BYTES_MIN: Final = 4 * 2**20

@@ -45,12 +45,12 @@ from pinfold.engines.identity import (
     extract_model_config_fields,
     hash_json_value,
 )
-from pinfold.engines.live_weights import LiveWeights
+from pinfold.engines.identity.live_weights import LiveWeights
 from pinfold.engines.outage import KnownChunks
-from pinfold.engines.transformers_models import find_reason_not_to_reuse
+from pinfold.engines.transformers.models import find_reason_not_to_reuse
 from pinfold.engines.versions import require_attributes
 
-LOG: Final = logging.getLogger(__name__)
+LOG: Final = logging.getLogger("pinfold.engines.transformers")
 TESTED: Final = ("5.27.1",)
 HARMLESS: Final = frozenset(
     {

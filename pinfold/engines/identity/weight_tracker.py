@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from logging import Logger
 
-from pinfold.engines.identity import LOG, Identity
+from pinfold.engines.identity.model import LOG, Identity
 
 
 class WeightTracker:

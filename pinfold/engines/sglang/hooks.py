@@ -17,7 +17,7 @@ from sglang.srt import constants, runtime_context
 from sglang.srt.managers import io_struct, mm_schedule, scheduler
 from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 
-from pinfold.engines.sglang_identity import ServerIdentity
+from pinfold.engines.sglang.identity import ServerIdentity
 from pinfold.engines.versions import require_attributes
 
 log = logging.getLogger("pinfold.engines.sglang")

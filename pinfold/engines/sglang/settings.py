@@ -1,6 +1,6 @@
 """The arguments and environment variables of an SGLang server that may change its KV.
 
-`sglang_settings.toml` classifies them. A setting counts only if it differs from its default.
+`settings.toml` classifies them. A setting counts only if it differs from its default.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from sglang.srt.configs.model_config import is_deepseek_dsa, is_minimax_sparse
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.server_args import ServerArgs
 
-from pinfold.engines.classification import Classification
+from pinfold.engines.identity.classification import Classification
 from pinfold.engines.versions import require_attributes
 
 SETTINGS: Final = Classification(Path(__file__).with_suffix(".toml"))

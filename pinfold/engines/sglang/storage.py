@@ -22,9 +22,9 @@ from pinfold.client.chains import count_cached_prefix
 from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
-from pinfold.engines.sglang_identity import ServerIdentity, build_server_identity
-from pinfold.engines.sglang_pools import POOLS as POOLS  # a released import path
-from pinfold.engines.sglang_pools import check_pool, make_page_suffix, read_pool_layout
+from pinfold.engines.sglang.identity import ServerIdentity, build_server_identity
+from pinfold.engines.sglang.pools import POOLS as POOLS  # a released import path
+from pinfold.engines.sglang.pools import check_pool, make_page_suffix, read_pool_layout
 from pinfold.engines.versions import explain_import_errors, read_identity_fields, require_attributes
 
 TESTED: Final = ("0.5.23", "1.0.1")
@@ -41,7 +41,7 @@ with explain_import_errors("SGLang", "sglang", TESTED):
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
     from sglang.version import __version__
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("pinfold.engines.sglang")
 THEIRS: Final = frozenset(
     {
         "backend_name",
@@ -134,8 +134,8 @@ class PinfoldStorage(HiCacheStorage):
         if _is_running_in_sglang_server():
             with explain_import_errors("SGLang", "sglang", TESTED):
                 # These import SGLang's scheduler and models, which library use does not need.
-                from pinfold.engines.sglang_hooks import follow_weights
-                from pinfold.engines.sglang_settings import describe_settings
+                from pinfold.engines.sglang.hooks import follow_weights
+                from pinfold.engines.sglang.settings import describe_settings
             identity = build_server_identity(
                 runtime_context,
                 describe_settings(self._config),

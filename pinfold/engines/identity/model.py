@@ -57,7 +57,7 @@ SETTLED_NS: Final = 2_000_000_000
 """The minimum age of a file whose fingerprint is cached. Timestamps are coarse, so a younger file
 could change again without getting a new one.
 """
-LOG: Final = logging.getLogger(__name__)
+LOG: Final = logging.getLogger("pinfold.engines.identity")
 SECRET_PART: Final = "model_loader_extra_config"
 """In vLLM and SGLang, it can hold the credentials of a checkpoint's storage."""
 

@@ -1,0 +1,48 @@
+"""What decides whether two engines share KV: their weights and their settings.
+
+Only `live_weights` and `weight_checksum` need torch.
+"""
+
+from pinfold.engines.identity.model import (
+    FILE_FORMATS,
+    IRRELEVANT,
+    LOCAL,
+    LOG,
+    SECRET_PART,
+    SETTLED_NS,
+    SNAPSHOT,
+    WEIGHT_SUFFIXES,
+    Identity,
+    Stamps,
+    Unidentified,
+    Weights,
+    check_options_are_strings,
+    check_version,
+    extract_model_config_fields,
+    find_cached_hub_commit,
+    hash_json_value,
+    identify_model_weights,
+    to_plain_data,
+)
+
+__all__ = [
+    "FILE_FORMATS",
+    "IRRELEVANT",
+    "LOCAL",
+    "LOG",
+    "SECRET_PART",
+    "SETTLED_NS",
+    "SNAPSHOT",
+    "WEIGHT_SUFFIXES",
+    "Identity",
+    "Stamps",
+    "Unidentified",
+    "Weights",
+    "check_options_are_strings",
+    "check_version",
+    "extract_model_config_fields",
+    "find_cached_hub_commit",
+    "hash_json_value",
+    "identify_model_weights",
+    "to_plain_data",
+]

@@ -1,0 +1,6 @@
+"""Moves KV between a worker's paged cache and the cluster.
+
+`stores` and `loads` copy between the device and two windows of host memory (`paged`). `transfers`
+hands the windows' rows to `batches`, which runs in the transfer process (`process`, `main`). That
+process does not import torch.
+"""
