@@ -1,5 +1,6 @@
-"""The compatibility table, the adapters and `make engines` agree on the tested versions."""
+"""The engines' pages agree with the adapters on the tested versions and the replaced methods."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -21,3 +22,34 @@ def test_engine_table_lists_each_adapters_tested_version():
             == documented
             == re.findall(r'"(.*?)"', tested)
         )
+
+
+def list_replaced_methods(file):
+    """Yield the names in `wrap_method(owner, "name", hook)` and `owner.name = wrapper`."""
+    nodes = list(ast.walk(ast.parse(file.read_text(encoding="utf-8"))))
+    functions = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    for node in nodes:
+        match node:
+            case ast.Call(func=function, args=[_, name, _]):
+                called = ast.unparse(function)
+                is_setter = called == "setattr" and isinstance(name, ast.Constant)
+                if is_setter or called.endswith("wrap_method"):
+                    yield ast.literal_eval(name)
+            case ast.Assign(targets=[ast.Attribute(attr=name, value=owner)], value=value):
+                source = ast.unparse(value)
+                is_function = source in functions or re.match(r"lambda|\w*wrap", source)
+                # `module.os` belongs to the adapter's own copy of `vllm.envs`.
+                if is_function and ast.unparse(owner) not in ("self", "module.os"):
+                    yield name
+
+
+def test_specification_lists_every_replaced_method():
+    adapters = ROOT / "pinfold" / "engines"
+    replaced = [
+        (file.relative_to(adapters).parts[0], name)
+        for file in adapters.rglob("*.py")
+        for name in list_replaced_methods(file)
+    ]
+    [section] = find_in_file(r"(?s)## Replaced methods(.*?)\n## ", "specs/engines.md")
+    rows = re.findall(r"\| (\w+) \| `(\w+)` \| .+ \| .+ \|", section)
+    assert sorted((engine.lower(), name) for engine, name in rows) == sorted(replaced)
