@@ -71,6 +71,10 @@ MOVED: Final = {
     "pinfold.backends.tiers": {"bytework": "executor"},
     "pinfold.cli": {
         "checks": "verify",
+        "doctor_cluster": "doctor.cluster",
+        "doctor_data_path": "doctor.data_path",
+        "doctor_findings": "doctor.findings",
+        "host_roles": "doctor.roles",
         "job": "workloads",
         "look": "status",
         "screen": "top",

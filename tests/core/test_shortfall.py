@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve
 
-from pinfold.cli.doctor_cluster import diagnose_cluster
+from pinfold.cli.doctor.cluster import diagnose_cluster
 from pinfold.cli.status import _format_status
 from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from pinfold.cli import doctor
+from pinfold.cli.doctor import command as doctor
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import load
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer

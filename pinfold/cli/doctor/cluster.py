@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from attrs import evolve
 
-from pinfold.cli.doctor_findings import FAIL, OK, WARN, Finding
-from pinfold.cli.host_roles import read_role
+from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding
+from pinfold.cli.doctor.roles import read_role
 from pinfold.core.answers import NodeLine
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError

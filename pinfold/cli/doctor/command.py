@@ -28,10 +28,10 @@ from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
 from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.cli.backups import open_lmdb_store, open_local_store
 from pinfold.cli.common import CliContext, pass_cli
-from pinfold.cli.doctor_cluster import diagnose_cluster, diagnose_port
-from pinfold.cli.doctor_findings import FAIL, OK, WARN, Finding
+from pinfold.cli.doctor.cluster import diagnose_cluster, diagnose_port
+from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding
+from pinfold.cli.doctor.roles import HostRoles, infer_host_roles, read_role
 from pinfold.cli.entry import EXTRAS
-from pinfold.cli.host_roles import HostRoles, infer_host_roles, read_role
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
@@ -492,7 +492,7 @@ def _diagnose_ssd_folder(folder: Path) -> Finding | None:
 
 def _diagnose_data_path(settings: Settings, host: HostRoles, timeout_ms: int) -> list[Finding]:
     """Report how an engine that ran here would reach the nodes."""
-    from pinfold.cli.doctor_data_path import probe_data_path
+    from pinfold.cli.doctor.data_path import probe_data_path
 
     key = host.client_keys.get(settings.node.tenant) or next(iter(host.client_keys.values()), "")
     path = probe_data_path(settings.client.endpoints, key or host.key, timeout_ms)
