@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve
 
-from pinfold.cli.doctor.cluster import diagnose_cluster
+from pinfold.cli.doctor.cluster import judge_cluster, probe_cluster
 from pinfold.cli.status import _format_status
 from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports
@@ -184,10 +184,10 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     monkeypatch.setattr(probe, "fetch_status", lambda *_: report)
     monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
     monkeypatch.setattr(probe, "fetch_node_status", lambda *_: SimpleNamespace(counters=()))
-    settings = load({}).settings
+    config = load({})
     found = {
         finding.what: (finding.verdict, finding.sentence)
-        for finding in diagnose_cluster(settings, {}, 1_000, set())
+        for finding in judge_cluster(probe_cluster(config.settings, 1_000), config)
     }
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"

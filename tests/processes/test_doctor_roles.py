@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from pinfold.cli.doctor import command as doctor
+from pinfold.cli.doctor import folders, tiers
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import load
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
@@ -68,24 +68,20 @@ def test_space_of_a_running_node_is_not_missing(tmp_path, monkeypatch, used_mib,
     (tmp_path / "ssd").mkdir()
     (tmp_path / "ssd/file").write_bytes(b"x" * (used_mib << 20))
     (tmp_path / "meminfo").write_text(f"MemAvailable: 1024 kB\nShmem: {used_mib << 10} kB\n")
-    monkeypatch.setattr(doctor, "MEMINFO", tmp_path / "meminfo")
-    monkeypatch.setattr(doctor, "free_disk_bytes", lambda _: 2**20)
-    settings = load({"node.dram": "8MiB", "node.ssd": "8MiB", "node.data": str(tmp_path)}).settings
-    assert (
-        doctor._diagnose_memory(settings).verdict,
-        doctor._diagnose_disk(settings).verdict,
-    ) == verdicts
+    monkeypatch.setattr(tiers, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(tiers, "free_disk_bytes", lambda _: 2**20)
+    config = load({"node.dram": "8MiB", "node.ssd": "8MiB", "node.data": str(tmp_path)})
+    assert tuple(each.verdict for each in tiers.judge_tiers(tiers.probe_tiers(config))) == verdicts
 
 
 def test_hung_folder_fails_its_check_instead_of_blocking(tmp_path, monkeypatch):
     is_healed = threading.Event()
-    monkeypatch.setattr(doctor, "HUNG_S", 0.01)
-    monkeypatch.setattr(doctor.os, "statvfs", lambda _: is_healed.wait())
+    monkeypatch.setattr(folders, "HUNG_S", 0.01)
+    monkeypatch.setattr(folders.os, "statvfs", lambda _: is_healed.wait())
     values = {"node.data": tmp_path, "stores.cold.path": tmp_path, "stores.cold.capacity": "1MiB"}
-    settings = load({name: str(value) for name, value in values.items()}).settings
-    findings = [
-        doctor._diagnose_disk(settings),
-        doctor._diagnose_shared_store("cold", settings.stores["cold"]),
-    ]
+    config = load({name: str(value) for name, value in values.items()})
+    _, disk = tiers.judge_tiers(tiers.probe_tiers(config))
+    store = tiers.probe_shared_store(config.settings.stores["cold"])
+    findings = [disk, tiers.judge_shared_store("cold", store)]
     is_healed.set()
     assert all(each.verdict == "fail" and "not responded" in each.sentence for each in findings)

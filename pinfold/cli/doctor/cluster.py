@@ -1,198 +1,223 @@
-"""The checks of `pinfold doctor` that reach the directories and the nodes."""
+"""Each cell's directory, standbys and nodes, as far as the access key allows."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from typing import Final
 
-from attrs import evolve
+from attrs import frozen
 
-from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding
+from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure, label_with_cell
+from pinfold.cli.doctor.nodes import ProbedNode, judge_node, probe_node
 from pinfold.cli.doctor.roles import read_role
-from pinfold.core.answers import NodeLine
+from pinfold.core.answers import StatusReport
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
-from pinfold.loops.node_problems import list_node_problems
 from pinfold.loops.roles import CLIENT, NODE
-from pinfold.processes.site import is_on_this_host
-from pinfold.processes.wildcards import widen_wildcards
 from pinfold.settings import Settings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.keys import load_client_key
+from pinfold.settings.sources import Config
 from pinfold.transport.keys import DIRECTORY, strip_public_key
 
+LAG_PREFIX: Final = "etcd.lag_ms."
+LAG_MS_MAX: Final = 10_000
 
-def diagnose_cluster(
-    settings: Settings,
-    origins: Mapping[str, str],
-    timeout_ms: int,
-    running: set[str],
-    node_addresses: set[str] | None = None,
-) -> list[Finding]:
-    """Check the directory and each node, as far as the access key allows.
 
-    Add a responding cell's addresses to `running`, and those of its nodes to `node_addresses`.
-    """
+@frozen
+class ProbedStandby:
+    name: str
+    lag_ms: int
+    connect_failure: str = ""
+
+
+@frozen
+class ReportedCell:
+    """The directory has sent its status."""
+
+    nodes: tuple[ProbedNode, ...]
+    standbys: tuple[ProbedStandby, ...] = ()
+    is_elected: bool = False
+    trouble: str = ""
+    """Why new groups are refused, or ""."""
+    is_for_client: bool = False
+    """Whether a client key asked, which gets no counters from nodes."""
+
+
+@frozen
+class AcceptedNodeKey:
+    """The directory has accepted a node's key, which may not ask for the status."""
+
+
+@frozen
+class DialedPorts:
+    """Each address with its connect failure or "". A directory's key may send no query."""
+
+    failures: tuple[tuple[str, str], ...]
+
+
+@frozen
+class UnansweredQuery:
+    message: str
+    connect_failure: str = ""
+    has_reached_standby: bool = False
+
+
+CellOutcome = ReportedCell | AcceptedNodeKey | DialedPorts | UnansweredQuery
+
+
+@frozen
+class ProbedCell:
+    name: str | None
+    """None if the endpoints name no cells."""
+    endpoints: tuple[str, ...]
+    outcome: CellOutcome
+
+    @property
+    def running_directories(self) -> tuple[str, ...]:
+        if isinstance(self.outcome, DialedPorts):
+            return tuple(address for address, failure in self.outcome.failures if not failure)
+        if isinstance(self.outcome, UnansweredQuery) and not self.outcome.has_reached_standby:
+            return ()
+        return self.endpoints
+
+    @property
+    def node_addresses(self) -> tuple[str, ...]:
+        if isinstance(self.outcome, ReportedCell):
+            return tuple(node.line.address for node in self.outcome.nodes)
+        return ()
+
+
+@frozen
+class ProbedCluster:
+    cells: tuple[ProbedCell, ...]
+    cell_list_error: ProbeFailure | None = None
+
+
+def probe_cluster(settings: Settings, timeout_ms: int) -> ProbedCluster:
+    def probe_cell(name: str | None, addresses: tuple[str, ...]) -> ProbedCell:
+        outcome = _probe_directory(addresses, settings.keys.file, timeout_ms)
+        return ProbedCell(name, addresses, outcome)
+
+    endpoints = settings.client.endpoints
+    if not does_endpoint_list_name_cells(endpoints):
+        return ProbedCluster((probe_cell(None, endpoints),))
+    try:
+        cells = parse_cell_endpoints(endpoints)
+    except ValueError as error:
+        return ProbedCluster((), ProbeFailure(str(error)))
+    return ProbedCluster(tuple(probe_cell(name, addresses) for name, addresses in cells.items()))
+
+
+def _probe_directory(endpoints: tuple[str, ...], key_file: str, timeout_ms: int) -> CellOutcome:
     from pinfold.processes import probe
 
-    if does_endpoint_list_name_cells(settings.client.endpoints):
-        try:
-            cells = parse_cell_endpoints(settings.client.endpoints)
-        except ValueError as error:
-            return [Finding("cells", FAIL, str(error))]
-        cell_settings = {
-            name: evolve(settings, client=evolve(settings.client, endpoints=cells[name]))
-            for name in cells
-        }
-        return [
-            evolve(finding, sentence=f"cell {name}: {finding.sentence}")
-            for name, cell in cell_settings.items()
-            for finding in diagnose_cluster(cell, origins, timeout_ms, running, node_addresses)
-        ]
-    endpoint = settings.client.endpoints[0]
-    kind = read_role(settings.keys.file).partition(":")[0]
+    kind = read_role(key_file).partition(":")[0]
     if kind == DIRECTORY:
-        return _diagnose_directory_ports(settings, running)
+        addresses = map(strip_public_key, endpoints)
+        failures = {address: probe.describe_connect_failure(address) for address in addresses}
+        return DialedPorts(tuple(failures.items()))
     try:
+        key = load_client_key(key_file)
         if kind == NODE:
             # The query is refused, but only after the directory has accepted the key.
-            key = load_client_key(settings.keys.file)
-            probe.query_directory(",".join(settings.client.endpoints), Status, timeout_ms, key)
-            running.update(settings.client.endpoints)
-            return [Finding("directory", OK, f"{endpoint} is reachable and accepts the node's key")]
-        report = probe.fetch_status(
-            ",".join(settings.client.endpoints), timeout_ms, load_client_key(settings.keys.file)
-        )
+            probe.query_directory(",".join(endpoints), Status, timeout_ms, key)
+            return AcceptedNodeKey()
+        report = probe.fetch_status(",".join(endpoints), timeout_ms, key)
     except WorldError as error:
-        verdict = FAIL if origins["client.endpoints"] != "default" else WARN
-        if getattr(error, "cause", "").startswith("the standby"):
-            running.update(settings.client.endpoints)
-            return [Finding("directory", verdict, str(error))]
-        problem = (
-            probe.describe_connect_failure(endpoint)
-            or "the port is open: check that it is a directory and that #KEY is correct"
-        )
-        return [Finding("directory", verdict, f"{error}; {problem}")]
-    running.update(settings.client.endpoints)
-    nodes = [line for line in report.nodes if not line.store]
-    if node_addresses is not None:
-        node_addresses.update(line.address for line in nodes)
-    nodes = [line for line in nodes if not line.stopped]
-    missing = [line.node for line in nodes if not (line.alive and line.ready)]
-    verdict = OK if nodes and not missing else WARN
-    summary = (
-        f"{endpoint} is reachable; {len(nodes) - len(missing)} of {len(nodes)} nodes are ready"
+        if isinstance(error, probe.NoAnswer) and error.cause.startswith("the standby"):
+            return UnansweredQuery(str(error), has_reached_standby=True)
+        return UnansweredQuery(str(error), probe.describe_connect_failure(endpoints[0]))
+    lines = [line for line in report.nodes if not line.store]
+    return ReportedCell(
+        standbys=_probe_standbys(report),
+        nodes=tuple(probe_node(line, key, 2 * timeout_ms) for line in lines),
+        is_elected=any(name.startswith("etcd.leader.") for name, _ in report.counters),
+        trouble=report.trouble,
+        is_for_client=kind == CLIENT,
     )
-    findings = [
-        Finding(
-            "directory", verdict, summary + (f", but not {', '.join(missing)}" if missing else "")
-        )
-    ]
-    findings += (standbys := _diagnose_standbys(dict(report.counters)))
-    if report.trouble:
-        findings.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
-    for line in nodes:
-        if any(fill.short for fill in line.tiers):
-            findings.append(
-                Finding(
-                    "node",
-                    WARN,
-                    f"the disk of {line.node} has less space than configured (`pinfold status`)",
-                )
-            )
-        if line.stuck:
-            findings.append(
-                Finding("node", WARN, f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)")
-            )
-        problem = probe.describe_connect_failure(line.address) if line.alive else ""
-        findings += [
-            Finding("node", FAIL, f"{line.node}: {symptom.detail}") for symptom in line.symptoms
-        ]
-        if line.alive and not problem:
-            try:
-                status = probe.fetch_node_status(
-                    line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
-                )
-                # A client key gets no counters.
-                problems = list_node_problems(dict(status.counters))
-                findings += [Finding("node", FAIL, f"{line.node}: {each}") for each in problems]
-                if (
-                    standbys
-                    and kind != CLIENT
-                    and "process.learns_standbys" not in dict(status.counters)
-                ):
-                    advice = "is too old to learn the standbys: make sure that it has --standbys"
-                    findings.append(Finding("node", WARN, f"{line.node} {advice}"))
-            except WorldError:
-                problem = "the port is open, but the node does not respond"
-        if problem:
-            problem_message = (
-                f"{line.node} is unreachable from this host at {line.address}: {problem}. Check "
-                "the firewall and node.advertise"
-            )
-            findings.append(Finding("node", FAIL, problem_message))
-        elif line.alive:
-            findings += _diagnose_streams(line, settings, 2 * timeout_ms)
-    return findings
 
 
-def _diagnose_streams(node: NodeLine, settings: Settings, timeout_ms: int) -> list[Finding]:
-    from pinfold.processes.probe import describe_stream_failure
-
-    problem = describe_stream_failure(node.address, timeout_ms, load_client_key(settings.keys.file))
-    if not problem:
-        return []
-    # The cluster still works, so only a port that the operator has chosen makes this a failure.
-    verdict = FAIL if settings.node.stream_port else WARN
-    message = f"no streams to {node.node}, so remote transfers are slow: {problem}"
-    return [Finding("streams", verdict, message)]
-
-
-def _diagnose_directory_ports(settings: Settings, running: set[str]) -> list[Finding]:
-    """Check a cell's addresses without a query, which a directory's key may not send."""
+def _probe_standbys(report: StatusReport) -> tuple[ProbedStandby, ...]:
     from pinfold.processes.probe import describe_connect_failure
 
-    addresses = map(strip_public_key, settings.client.endpoints)
-    problems = {address: describe_connect_failure(address) for address in addresses}
-    running.update(address for address in problems if not problems[address])
-    verdict = FAIL if all(problems.values()) else WARN
-    return [
-        Finding(
-            "directory", verdict if problem else OK, f"{address}: {problem or 'the port is open'}"
-        )
-        for address, problem in problems.items()
-    ]
+    standbys = []
+    for counter, lag_ms in dict(report.counters).items():
+        if counter.startswith(LAG_PREFIX):
+            name = counter.removeprefix(LAG_PREFIX)
+            standbys.append(ProbedStandby(name, lag_ms, describe_connect_failure(f"tcp://{name}")))
+    return tuple(standbys)
 
 
-def diagnose_port(settings: Settings, running: set[str]) -> Finding:
-    from pinfold.processes.probe import can_bind
-
-    bind = widen_wildcards(settings).directory.bind
-    if not bind.startswith("tcp://"):
-        return Finding("port", OK, f"{bind} needs no port")
-    host, _, port = bind.removeprefix("tcp://").rpartition(":")
-    host = "0.0.0.0" if host == "*" else host.strip("[]")
-    own = strip_public_key(settings.directory.advertise or bind)
-    if any(
-        each == own or (each.endswith(f":{port}") and is_on_this_host(each))
-        for each in map(strip_public_key, running)
-    ):
-        return Finding("port", OK, f"{bind} is in use by the running directory")
-    if can_bind(host, int(port)):
-        return Finding("port", OK, f"{bind} is free")
-    return Finding("port", FAIL, f"{bind} is in use, or is not an address of this host")
-
-
-def _diagnose_standbys(counters: Mapping[str, int]) -> list[Finding]:
-    from pinfold.processes.probe import describe_connect_failure
-
+def judge_cluster(cluster: ProbedCluster, config: Config) -> list[Finding]:
+    if cluster.cell_list_error:
+        return [Finding("cells", FAIL, cluster.cell_list_error.message)]
     findings = []
-    for key, lag_ms in counters.items():
-        if (name := key.removeprefix("etcd.lag_ms.")) != key:
-            problem = describe_connect_failure(f"tcp://{name}")
-            summary = f"{name} is {lag_ms} ms behind" + (
-                problem and f", but unreachable from this host: {problem}"
-            )
-            findings.append(Finding("standby", WARN if problem or lag_ms > 10_000 else OK, summary))
-    if not findings and any(key.startswith("etcd.leader.") for key in counters):
-        return [Finding("standby", WARN, "no standby is ready: start another directory")]
+    for cell in cluster.cells:
+        findings += label_with_cell(_judge_cell(cell, config), cell.name)
     return findings
+
+
+def _judge_cell(cell: ProbedCell, config: Config) -> list[Finding]:
+    endpoint = cell.endpoints[0]
+    match cell.outcome:
+        case ReportedCell():
+            return _judge_reported_cell(cell.outcome, endpoint, config.settings)
+        case AcceptedNodeKey():
+            return [Finding("directory", OK, f"{endpoint} is reachable and accepts the node's key")]
+        case DialedPorts():
+            return _judge_dialed_ports(cell.outcome)
+        case UnansweredQuery():
+            return [_judge_unanswered_query(cell.outcome, config)]
+
+
+def _judge_reported_cell(cell: ReportedCell, endpoint: str, settings: Settings) -> list[Finding]:
+    nodes = [node for node in cell.nodes if not node.line.stopped]
+    findings = [_judge_readiness(nodes, endpoint), *map(_judge_standby, cell.standbys)]
+    if cell.is_elected and not cell.standbys:
+        findings.append(Finding("standby", WARN, "no standby is ready: start another directory"))
+    if cell.trouble:
+        findings.append(Finding("groups", FAIL, f"new groups are refused: {cell.trouble}"))
+    can_fail_over = cell.is_elected or bool(cell.standbys)
+    for node in nodes:
+        findings += judge_node(
+            node,
+            needs_standbys=can_fail_over and not cell.is_for_client,
+            has_stream_port=bool(settings.node.stream_port),
+        )
+    return findings
+
+
+def _judge_readiness(nodes: list[ProbedNode], endpoint: str) -> Finding:
+    missing = [node.line.node for node in nodes if not (node.line.alive and node.line.ready)]
+    ready_count = len(nodes) - len(missing)
+    summary = f"{endpoint} is reachable; {ready_count} of {len(nodes)} nodes are ready"
+    if missing:
+        return Finding("directory", WARN, f"{summary}, but not {', '.join(missing)}")
+    return Finding("directory", OK if nodes else WARN, summary)
+
+
+def _judge_standby(standby: ProbedStandby) -> Finding:
+    summary = f"{standby.name} is {standby.lag_ms} ms behind"
+    if standby.connect_failure:
+        message = f"{summary}, but unreachable from this host: {standby.connect_failure}"
+        return Finding("standby", WARN, message)
+    return Finding("standby", WARN if standby.lag_ms > LAG_MS_MAX else OK, summary)
+
+
+def _judge_dialed_ports(ports: DialedPorts) -> list[Finding]:
+    verdict = FAIL if all(failure for _, failure in ports.failures) else WARN
+    return [
+        Finding("directory", verdict, f"{address}: {failure}")
+        if failure
+        else Finding("directory", OK, f"{address}: the port is open")
+        for address, failure in ports.failures
+    ]
+
+
+def _judge_unanswered_query(query: UnansweredQuery, config: Config) -> Finding:
+    # Without configured endpoints, the user may not have started a cluster yet.
+    verdict = WARN if config.origins["client.endpoints"] == "default" else FAIL
+    if query.has_reached_standby:
+        return Finding("directory", verdict, query.message)
+    advice = "the port is open: check that it is a directory and that #KEY is correct"
+    return Finding("directory", verdict, f"{query.message}; {query.connect_failure or advice}")

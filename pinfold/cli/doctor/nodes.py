@@ -1,0 +1,71 @@
+"""A node, as its directory reports it and as this host reaches it."""
+
+from __future__ import annotations
+
+from attrs import frozen
+
+from pinfold.cli.doctor.findings import FAIL, WARN, Finding
+from pinfold.core.answers import NodeLine
+from pinfold.core.errors import WorldError
+from pinfold.loops.node_problems import list_node_problems
+from pinfold.transport.keys import KeyPair
+
+
+@frozen
+class ProbedNode:
+    line: NodeLine
+    counters: frozenset[str] | None = None
+    """The names of its counters, or None without a response. A client key gets no counters."""
+    connect_failure: str = ""
+    stream_failure: str = ""
+
+
+def probe_node(line: NodeLine, key: KeyPair | None, timeout_ms: int) -> ProbedNode:
+    from pinfold.processes import probe
+
+    if line.stopped or not line.alive:
+        return ProbedNode(line)
+    if failure := probe.describe_connect_failure(line.address):
+        return ProbedNode(line, connect_failure=failure)
+    try:
+        status = probe.fetch_node_status(line.address, timeout_ms, key)
+    except WorldError:
+        return ProbedNode(line, connect_failure="the port is open, but the node does not respond")
+    counters = frozenset(name for name, _ in status.counters)
+    failure = probe.describe_stream_failure(line.address, timeout_ms, key)
+    return ProbedNode(line, counters, stream_failure=failure)
+
+
+def judge_node(node: ProbedNode, *, needs_standbys: bool, has_stream_port: bool) -> list[Finding]:
+    """Return a finding for each problem. `has_stream_port` is whether the settings choose one."""
+    name = node.line.node
+    findings = _judge_reported_health(node.line)
+    if node.counters is not None:
+        problems = list_node_problems(node.counters)
+        findings += [Finding("node", FAIL, f"{name}: {each}") for each in problems]
+        if needs_standbys and "process.learns_standbys" not in node.counters:
+            message = f"{name} is too old to learn the standbys: make sure that it has --standbys"
+            findings.append(Finding("node", WARN, message))
+    if node.connect_failure:
+        message = (
+            f"{name} is unreachable from this host at {node.line.address}: "
+            f"{node.connect_failure}. Check the firewall and node.advertise"
+        )
+        findings.append(Finding("node", FAIL, message))
+    if node.stream_failure:
+        # The cluster still works, so only a port that the operator has chosen makes this a failure.
+        message = f"no streams to {name}, so remote transfers are slow: {node.stream_failure}"
+        findings.append(Finding("streams", FAIL if has_stream_port else WARN, message))
+    return findings
+
+
+def _judge_reported_health(line: NodeLine) -> list[Finding]:
+    findings = []
+    if any(fill.short for fill in line.tiers):
+        message = f"the disk of {line.node} has less space than configured (`pinfold status`)"
+        findings.append(Finding("node", WARN, message))
+    if line.stuck:
+        message = f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)"
+        findings.append(Finding("node", WARN, message))
+    findings += [Finding("node", FAIL, f"{line.node}: {each.detail}") for each in line.symptoms]
+    return findings
