@@ -6,9 +6,9 @@ closed handle) raises a `StoreError`, and nothing is applied. docs/reference/err
 exceptions and their exit codes.
 
 `RecordCodec` (`backends/metadata/records.py`) serializes records, and encodes keys in scan order.
-Pass `versions=FORMAT` (`core/directory/state.py`), so that another record format is reported as a
-version mismatch instead of corruption. A store with its own encoding must also keep each record's
-`unknown_fields`, as `pack` and `unpack` in `core/plain.py` do.
+Pass `versions=FORMAT` (`core/directory/state/records.py`), so that another record format is
+reported as a version mismatch instead of corruption. A store with its own encoding must also keep
+each record's `unknown_fields`, as `pack` and `unpack` in `core/plain.py` do.
 """
 
 from __future__ import annotations

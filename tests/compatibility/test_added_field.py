@@ -20,7 +20,7 @@ def test_added_field_survives_transitions_and_an_older_directory(tmp_path):
     tree = tmp_path / "source"
     data = tmp_path / "store"
     shutil.copytree(ROOT / "pinfold", tree / "pinfold")
-    file = tree / "pinfold/core/directory/state.py"
+    file = tree / "pinfold/core/directory/state/records.py"
     source, edits = re.subn(
         r"(?s)(class Group\(.*?\n)\n\n", rf"\1    {FIELD}\n\n\n", file.read_text()
     )

@@ -42,7 +42,7 @@ def list_defaults():
     for name in MODULES:
         module = import_module(f"pinfold.core.{name}")
         for label, kind in vars(module).items():
-            if not isinstance(kind, type) or kind.__module__ != module.__name__:
+            if not isinstance(kind, type) or not kind.__module__.startswith(module.__name__):
                 continue
             is_public = (
                 name not in STATE_MODULES
