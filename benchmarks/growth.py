@@ -206,7 +206,12 @@ class GrowthHarness(DirectoryHarness):
     def send_heartbeat(self, last: bool = False) -> None:
         self.step(
             Heartbeat(
-                NODE, self.incarnation, 1, self.directory.state.numbers.get(NODE, 0), (), last=last
+                NODE,
+                self.incarnation,
+                1,
+                self.directory.state.membership.numbers.get(NODE, 0),
+                (),
+                last=last,
             ),
             0,
         )
@@ -223,7 +228,7 @@ class GrowthHarness(DirectoryHarness):
 
     def send_inventory(self) -> None:
         copies = sorted(self.directory.state.copies_at[NODE])
-        number = self.directory.state.numbers.get(NODE, 0)
+        number = self.directory.state.membership.numbers.get(NODE, 0)
         entries = [InventoryEntry(copy, Condition.VERIFIED, HASH, Tier.DRAM, 1) for copy in copies]
         parts = [
             tuple(entries[start : start + PART_SIZE]) for start in range(0, len(entries), PART_SIZE)

@@ -35,6 +35,13 @@ def remove_sorted(sublists: list[list[Id]], item: Id) -> None:
         del sublists[position]
 
 
+def discard_sorted(sublists: list[list[Id]], item: Id) -> None:
+    """Remove `item` if it is present."""
+    position = bisect_right(sublists, item, key=_first) - 1
+    if position >= 0 and sublists[position][bisect_right(sublists[position], item) - 1] == item:
+        remove_sorted(sublists, item)
+
+
 def iter_ids_greater_than(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
     """Return an iterator over the IDs greater than `item`, in order."""
     position = max(0, bisect_right(sublists, item, key=_first) - 1)

@@ -86,8 +86,7 @@ class StepContext:
         record = state.nodes.get(node)
         if record is None or not record.alive:
             return 0
-        number = state.numbers.get(node, 0) + 1
-        state.numbers[node] = number
+        number = state.membership.take_order_number(node)
         if copy is not NO_COPY:
             state.ordered[copy] = number
         meta = state.meta

@@ -352,7 +352,7 @@ class _LocalWire(_InMemoryTransport):
     def _wait_for_node_ready(self) -> None:
         """Run the loops until the directory is ready to place groups on the node."""
         until = monotonic() + READY_S
-        links = self._directory.machine.state.links
+        links = self._directory.machine.state.membership.links
         while not any(link.ready for link in links.values()):
             if monotonic() > until:
                 raise WorldError("timed out waiting for the cache's node to start")

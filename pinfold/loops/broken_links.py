@@ -65,7 +65,7 @@ def list_broken_links(counters: Iterable[str]) -> list[str]:
 
 def iter_node_links(state: DirectoryState) -> Iterator[str]:
     """Yield the links that live nodes report as broken."""
-    for node in state.node_due:
+    for node in state.leases.node_due:
         for symptom in health.list_partial_failures(state, node):
             if symptom.part is Part.PEER:
                 yield f"node {node} <-> node {symptom.subject}"
@@ -96,5 +96,5 @@ class ClientLinks:
             for owner, links in self._reported_ms.items()
             if tenant in ("", owner)
             for (client, node), ms in links.items()
-            if now - ms < REPORT_TTL_MS and node in state.node_due
+            if now - ms < REPORT_TTL_MS and node in state.leases.node_due
         ]

@@ -312,7 +312,7 @@ class DirectoryStats(Stats):
             "away": unreachable,
             "unsettled": len(state.unsettled),
             "under_replicated": sum(map(len, state.under_replicated)),
-            "unreachable_chunks": state.unreachable_chunks,
+            "unreachable_chunks": state.chains.unreachable_chunks,
         }
         values["chunks"] = members.count_chunks(state)
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
@@ -334,7 +334,8 @@ class DirectoryStats(Stats):
             values[f"tenant_records.{tenant}"] = state.tenant_records[tenant]
             values[f"tenant_records_max.{tenant}"] = record_limit_of(state, config, tenant)
         return values | {
-            f"tenant_throttled.{tenant}": state.throttled.get(tenant, 0) for tenant in state.tenants
+            f"tenant_throttled.{tenant}": state.pacer.throttled.get(tenant, 0)
+            for tenant in state.tenants
         }
 
     def find_oldest_holders(
@@ -372,8 +373,8 @@ def _iter_failing_parts(state: DirectoryState) -> Iterator[tuple[str, str]]:
     for name, node in state.nodes.items():
         if node.is_missing:
             yield "lease", name
-        if node.alive and name in state.links:
-            for symptom in state.links[name].symptoms:
+        if node.alive and name in state.membership.links:
+            for symptom in state.membership.links[name].symptoms:
                 if symptom.part in (Part.DISK, Part.STORE, Part.LATENCY):
                     yield symptom.part.name.lower(), symptom.subject or name
 

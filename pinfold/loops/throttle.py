@@ -200,7 +200,7 @@ def compute_request_cost(state: DirectoryState, limits: TenantLimits, message: A
     is not applied.
     """
     if type(message) is commands.Command:
-        deferred = state.deferred.get(message.session)
+        deferred = state.admission.deferred.get(message.session)
         last = (
             deferred.commands[-1].sequence
             if deferred

@@ -479,7 +479,7 @@ class ElectedDirectory:
             "process.terms_ended": self._unknown_commits,
         }
         reason = self._get_standby_problem() if self._loop is None else self._etcd_failure
-        if self._loop is not None and not (state := self._loop.machine.state).node_due:
+        if self._loop is not None and not (state := self._loop.machine.state).leases.node_due:
             is_cut_off = any(node.is_missing for node in state.nodes.values())
             reason = reason or "no node reaches the leader" * is_cut_off
         if reason or not is_leader:

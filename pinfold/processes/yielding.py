@@ -123,7 +123,7 @@ class Tenure:
         self._election = election
         self._claims = claims
         self._node_lease_ms = config.node_lease_ms
-        self._first_leases = dict(state.node_due)
+        self._first_leases = dict(state.leases.node_due)
         """The leases that the term began with, until the first node reaches this leader."""
         self._inputs: int | None = None
         self._idle_budget_ms = 0
@@ -146,7 +146,9 @@ class Tenure:
         self._checked_ms = now_ms
         if inputs != self._inputs:
             self._inputs = inputs
-            self._idle_budget_ms = self._node_lease_ms * (1 if state.node_due else IDLE_LEASES)
+            self._idle_budget_ms = self._node_lease_ms * (
+                1 if state.leases.node_due else IDLE_LEASES
+            )
         return "no node or client reaches this directory" if self._idle_budget_ms < 0 else ""
 
     def _check_for_absent_nodes(self, state: DirectoryState) -> str:
@@ -154,9 +156,13 @@ class Tenure:
 
         Older nodes do not learn the standbys, and may know only the previous leader.
         """
-        if state.node_due.items() - self._first_leases.items():
+        if state.leases.node_due.items() - self._first_leases.items():
             self._first_leases = {}
-        return "" if state.node_due or not self._first_leases else "no node has reached this leader"
+        return (
+            ""
+            if state.leases.node_due or not self._first_leases
+            else "no node has reached this leader"
+        )
 
     def _may_standby_reach_nodes(self, state: DirectoryState, now_ms: int) -> bool:
         election = self._election
@@ -170,7 +176,7 @@ class Tenure:
         """
         stopped = [strip_public_key(node.address) for node in state.nodes.values() if node.stopped]
         self._stopped_ms = {node: self._stopped_ms.get(node, now_ms) for node in stopped}
-        running = {strip_public_key(state.nodes[name].address) for name in state.node_due}
+        running = {strip_public_key(state.nodes[name].address) for name in state.leases.node_due}
         gone = {
             node
             for node, since_ms in self._stopped_ms.items()
@@ -185,8 +191,8 @@ class Tenure:
             return ""
         self._compared_ms = now_ms
         served = {
-            strip_public_key(state.nodes[name].address): state.links.get(name)
-            for name in state.node_due
+            strip_public_key(state.nodes[name].address): state.membership.links.get(name)
+            for name in state.leases.node_due
             if not does_node_report_component_failure(state, name, Part.INBOUND)
         }
         self._claims.confirm({node for node, link in served.items() if link and link.ready})

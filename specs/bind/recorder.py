@@ -214,10 +214,10 @@ class RecordedCluster(EmbeddedCluster):
         clock = state.meta.clock_ms + min(max(0, self.now - last), config.max_step_ms)
         sessions = [
             self._model_session_index(number)
-            for number, due in state.session_due.items()
+            for number, due in state.leases.session_due.items()
             if due <= clock
         ]
-        nodes = [int(name[1:]) for name, due in state.node_due.items() if due <= clock]
+        nodes = [int(name[1:]) for name, due in state.leases.node_due.items() if due <= clock]
         copies = [
             self._world.copy_ids.index(copy.id) + 1
             for copy in state.copies.get(SPEC.group, ())

@@ -228,7 +228,10 @@ class StepGenerator:
                 yield (
                     "Expire",
                     self._step_directory(
-                        world, Tick(), lambda d, i=number: d.session_due.update({i: NOW}), "close"
+                        world,
+                        Tick(),
+                        lambda d, i=number: d.leases.session_due.update({i: NOW}),
+                        "close",
                     ),
                 )
         for copy in state.copies.get(SPEC.group, ()):
@@ -245,7 +248,10 @@ class StepGenerator:
                 yield (
                     "Lapse",
                     self._step_directory(
-                        world, Tick(), lambda d, i=node.name: d.node_due.update({i: NOW}), "lapse"
+                        world,
+                        Tick(),
+                        lambda d, i=node.name: d.leases.node_due.update({i: NOW}),
+                        "lapse",
                     ),
                 )
         if has_action_budget(world, "restart"):

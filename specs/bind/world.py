@@ -203,8 +203,15 @@ class Projection:
                 [world.incarnations[n].index(node.incarnation) + 1 for n, node in enumerate(nodes)]
             ),
             boot=tuple([int(node.boot.rpartition("-")[2]) for node in nodes]),
-            ready=tuple([name in state.links and state.links[name].ready for name in names]),
-            num=tuple([state.numbers.get(node.name, 0) if node.alive else 0 for node in nodes]),
+            ready=tuple(
+                [
+                    name in state.membership.links and state.membership.links[name].ready
+                    for name in names
+                ]
+            ),
+            num=tuple(
+                [state.membership.numbers.get(node.name, 0) if node.alive else 0 for node in nodes]
+            ),
             ordered=tuple([state.ordered.get(i, 0) for i in ids]),
             out=frozenset(),
         )

@@ -42,8 +42,8 @@ NODES = (N1, N2)
 
 def remaining_lease_ms(world: DirectoryHarness, session: SessionId) -> int:
     """Return the remaining time of a session's lease, on the directory's clock."""
-    assert session in world.state.session_due
-    return world.state.session_due[session] - world.state.meta.clock_ms
+    assert session in world.state.leases.session_due
+    return world.state.leases.session_due[session] - world.state.meta.clock_ms
 
 
 def test_c52_failovers_extend_a_lease_only_once() -> None:
@@ -76,10 +76,13 @@ def test_c52_failovers_extend_a_lease_only_once() -> None:
             world.tick()
         world.restart(pause_ms=3_600_000)  # downtime does not count against leases
         assert remaining_lease_ms(world, renewed) == LEASE_MS
-        assert world.state.node_due[N2] - world.state.meta.clock_ms == world.config.node_lease_ms
+        assert (
+            world.state.leases.node_due[N2] - world.state.meta.clock_ms
+            == world.config.node_lease_ms
+        )
         for holder, deadline in (
-            (dead, world.state.session_due.get(dead)),
-            (N1, world.state.node_due.get(N1)),
+            (dead, world.state.leases.session_due.get(dead)),
+            (N1, world.state.leases.node_due.get(N1)),
         ):
             deadlines[holder] |= {deadline} if deadline is not None else set()
         starts.append(world.state.meta.clock_ms)

@@ -104,7 +104,7 @@ MAINTENANCE_TASKS: dict[str, MaintenanceTask] = {
         fill_node,
         lambda world, _: bool(world.sent_orders(orders.Free, N1)),
     ),
-    "a waiter's deadline": (add_waiter, lambda world, _: not world.state.waiters),
+    "a waiter's deadline": (add_waiter, lambda world, _: not world.state.waits.waiters),
 }
 
 IDLE_TRAFFIC: dict[str, Callable[[DirectoryHarness], Any]] = {
@@ -330,7 +330,7 @@ def test_c73_freed_copy_stays_recorded_until_its_io_completes() -> None:
         commands.Await(CLIENT, "w", "settled", group_id_of("G"), move, timeout_ms=60_000)
     )
     dying_worker.expire_node_lease(N2)
-    assert dying_worker.state.waiters == {}
+    assert dying_worker.state.waits.waiters == {}
     assert dying_worker.role_of(copy) is Role.AUTHORITATIVE
 
 

@@ -96,7 +96,7 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     world = DirectoryHarness(N1, N2)
     first = world.put("G1")
     later = world.create("G2")  # a second order to the node
-    number = world.state.numbers[later.node]
+    number = world.state.membership.numbers[later.node]
     node = later.node
     world.send_inventory(
         node,
@@ -115,7 +115,7 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     # The last part of an older inventory arrives late. It is not merged into the newer inventory,
     # and the copies missing from it do not count as lost.
     copy = world.put("G3", N1)
-    numbers = world.state.numbers[N1]
+    numbers = world.state.membership.numbers[N1]
     all_entries = tuple(world.expected_inventory(N1))
     term = world.state.meta.term
     incarnation = world.incarnation_of(N1)
@@ -123,9 +123,9 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     world.step(reports.Inventory(N1, incarnation, term, numbers, 901, 0, 1, all_entries))
     world.step(reports.Inventory(N1, incarnation, term, numbers, 900, 1, 2, ()))
     assert world.role_of(copy) is Role.AUTHORITATIVE
-    assert world.state.links[N1].seen == numbers
+    assert world.state.membership.links[N1].seen == numbers
     world.send_inventory(N1, all_entries, number=numbers - 1)
-    assert world.state.links[N1].seen == numbers
+    assert world.state.membership.links[N1].seen == numbers
     # The response to the heartbeat does not request another inventory.
     assert world.send_heartbeat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)
 

@@ -205,4 +205,4 @@ def wait_for_capacity_shortfall(cluster: Cluster) -> int:
     unusable.
     """
     cluster.advance(1_500)
-    return sum(fill.short for fill in cluster.state.links[N1].tiers)
+    return sum(fill.short for fill in cluster.state.membership.links[N1].tiers)

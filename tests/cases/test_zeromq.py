@@ -140,7 +140,7 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
 
 
 def is_node_ready(directory: Endpoint, name: str = "n1") -> bool:
-    link = directory.machine.state.links.get(NodeName(name))
+    link = directory.machine.state.membership.links.get(NodeName(name))
     return link is not None and link.ready
 
 

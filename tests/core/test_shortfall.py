@@ -167,7 +167,7 @@ def test_shutdown_flush_tries_disk_that_was_reported_full() -> None:
 def report_capacity_shortfall(world: DirectoryHarness, missing_slots: int) -> None:
     fill = reports.TierFill(Tier.SSD, 100, 0, 0, missing_slots)
     term = world.state.meta.term
-    number = world.state.numbers.get(N1, 0)
+    number = world.state.membership.numbers.get(N1, 0)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), term, number, (fill,)))
 
 
@@ -222,7 +222,11 @@ def test_file_header_overhead_starts_eviction():
     fill = reports.TierFill(Tier.SSD, 100, 60, overhead=60)
     world.step(
         reports.Heartbeat(
-            N1, world.incarnation_of(N1), world.state.meta.term, world.state.numbers[N1], (fill,)
+            N1,
+            world.incarnation_of(N1),
+            world.state.meta.term,
+            world.state.membership.numbers[N1],
+            (fill,),
         )
     )
     world.tick()

@@ -130,7 +130,8 @@ class SimulatedCluster(simulator.World):
         for _ in range(seconds):
             self.advance(1_000)
             assert all(
-                link.ready and not link.symptoms for link in self.directory.state.links.values()
+                link.ready and not link.symptoms
+                for link in self.directory.state.membership.links.values()
             )
             assert not any(member.machine.state.breakers for member in self.clients())
         assert sessions <= set(self.directory.state.sessions)
@@ -199,7 +200,7 @@ def test_read_limit_is_enforced_across_nodes_and_connections(nodes, depth):
         "reader", lambda: GetGroup(groups[cluster.rng.pick(nodes)]), connections=2, depth=depth
     )
     assert cluster.measure_rate(reads, 6) == pytest.approx(100, rel=0.1)
-    assert cluster.directory.state.throttled["train"] > 0
+    assert cluster.directory.state.pacer.throttled["train"] > 0
     assert not cluster.failures
 
 

@@ -2,9 +2,10 @@
 
 from types import SimpleNamespace
 
+from pinfold.core.directory.state.peers import Leases
 from pinfold.loops.broken_links import LINKS_PER_TENANT_MAX, REPORT_TTL_MS, ClientLinks
 
-STATE = SimpleNamespace(node_due={"n1": 0})
+STATE = SimpleNamespace(leases=Leases(node_due={"n1": 0}))
 
 
 def test_tenant_neither_sees_nor_displaces_the_reports_of_another():

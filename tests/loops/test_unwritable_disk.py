@@ -54,7 +54,9 @@ def offer_prompts(cluster, duration_ms):
 
 
 def list_symptoms(cluster):
-    return [each.detail for link in cluster.state.links.values() for each in link.symptoms]
+    return [
+        each.detail for link in cluster.state.membership.links.values() for each in link.symptoms
+    ]
 
 
 def list_on_disk(cluster, prompts):
@@ -116,12 +118,12 @@ def test_new_directory_learns_of_the_disk():
     fill(cluster, 60)
     refuse_writes(cluster, DISK)
     offer_prompts(cluster, 2_000)
-    stranded = cluster.state.stranded["n1"].slots
+    stranded = cluster.state.stuck_space.stranded["n1"].slots
     cluster.store.sync()
     cluster.crash_directory()
     cluster.start_directory()
     cluster.advance(10_000)
-    assert cluster.state.stranded["n1"].slots == stranded
+    assert cluster.state.stuck_space.stranded["n1"].slots == stranded
     assert all(cluster.load(keys) == 4 for keys in fill(cluster, 20)[-6:])
 
 

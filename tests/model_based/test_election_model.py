@@ -148,7 +148,9 @@ class Process:
             self.inputs = 0
             self.state = state = Directory.blank("")
             state.nodes = {node: Node(node, node, "boot", 1, 1, ()) for node in NODES}
-            state.node_due = dict.fromkeys(self.cell.alive, self.now_ms + CONFIG.node_lease_ms)
+            state.leases.node_due = dict.fromkeys(
+                self.cell.alive, self.now_ms + CONFIG.node_lease_ms
+            )
             self.tenure = Tenure(self.election, self.claims, CONFIG, state, self.now_ms)
 
     def serve(self):
@@ -156,10 +158,12 @@ class Process:
         self.inputs += self.cell.has_clients
         for node in self.list_nodes(Link.WORKS):
             self.inputs += 1
-            state.node_due[node] = self.now_ms + CONFIG.node_lease_ms
-            state.links[node] = NodeLink(0, self.now_ms, ready=True)
-        state.node_due = {node: due for node, due in state.node_due.items() if due > self.now_ms}
-        self.cell.alive = tuple(state.node_due)
+            state.leases.node_due[node] = self.now_ms + CONFIG.node_lease_ms
+            state.membership.links[node] = NodeLink(0, self.now_ms, ready=True)
+        state.leases.node_due = {
+            node: due for node, due in state.leases.node_due.items() if due > self.now_ms
+        }
+        self.cell.alive = tuple(state.leases.node_due)
         if self.tenure.find_reason_to_yield(state, self.inputs, self.now_ms):
             self.stand_by(wait_ms=self.lease_ms)
 

@@ -326,7 +326,7 @@ def generate_events(harness: DirectoryHarness) -> Iterator[tuple[Any, int]]:
         yield harness.next_command(body), 0
     for name, fact in generate_possible_node_reports(harness):
         yield reports.Report(name, harness.state.nodes[name].incarnation, (fact,)), 0
-    number = max(harness.state.numbers.values(), default=0)
+    number = max(harness.state.membership.numbers.values(), default=0)
     for name, node in harness.state.nodes.items():
         for condition in (Condition.VERIFIED, Condition.RESERVED, Condition.FREEING, None):
             listed = harness.state.copies_at.get(name, {})

@@ -347,7 +347,7 @@ class DirectoryHarness:
 
         By default the heartbeat acknowledges every order.
         """
-        acknowledged = self.state.numbers.get(name, 0) if number is None else number
+        acknowledged = self.state.membership.numbers.get(name, 0) if number is None else number
         reported_incarnation = incarnation or self.incarnation_of(name)
         ready = self.step(
             reports.Heartbeat(
@@ -388,7 +388,7 @@ class DirectoryHarness:
                 name,
                 incarnation or self.incarnation_of(name),
                 self.state.meta.term if term is None else term,
-                self.state.numbers.get(name, 0) if number is None else number,
+                self.state.membership.numbers.get(name, 0) if number is None else number,
                 self.snapshots,
                 0,
                 1,
@@ -429,7 +429,7 @@ class DirectoryHarness:
 
     def expire_node_lease(self, name: NodeName) -> None:
         """Advance the clock until a node's lease expires, while renewing all other leases."""
-        due = self.state.node_due[name]
+        due = self.state.leases.node_due[name]
         while self.state.nodes[name].alive:
             self.now += 500
             for other, node in list(self.state.nodes.items()):

@@ -16,10 +16,10 @@ def make_directory(n1=None, **config):
     """Return a step of shard 4 in term 2. Node n1 exists if its changed fields are given."""
     ctx = make_context(**config)
     ctx.state.meta = evolve(ctx.state.meta, shard=4, term=2)
-    ctx.state.futile_visits[N3] = 1
+    ctx.state.drains.futile_visits[N3] = 1
     if n1 is not None:
         add_node(ctx, N1, **n1)
-        ctx.state.links[N1] = NodeLink(5, 1, True)
-        ctx.state.numbers[N1] = 5
-        ctx.state.node_due[N1] = NOW + 70
+        ctx.state.membership.links[N1] = NodeLink(5, 1, True)
+        ctx.state.membership.numbers[N1] = 5
+        ctx.state.leases.node_due[N1] = NOW + 70
     return ctx

@@ -56,10 +56,10 @@ def make_scene(**config: Any) -> tuple[StepContext, dict[str, CopyId]]:
     state = world.state.copy()
     state.meta = evolve(state.meta, term=2, revision=REVISION)
     state.counters = {}
-    state.scans = {}
-    state.transfer_windows = {}
+    state.store_watch.scans = {}
+    state.loader.transfer_windows = {}
     state.alarm_at = NO_ALARM
-    state.numbers = dict.fromkeys(state.nodes, LAST_ORDER)
+    state.membership.numbers = dict.fromkeys(state.nodes, LAST_ORDER)
     state.ordered = dict.fromkeys(ids.values(), LAST_ORDER)
     return StepContext(state, evolve(world.config, **config), state.meta.clock_ms, REVISION), ids
 

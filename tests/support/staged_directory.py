@@ -75,8 +75,8 @@ class StagedDirectory(DirectoryHarness):
         quotas.recount_all_quota_usage(state, self.config)
         ranking.rebuild_ranks(state, self.config)
         state.counters = {}
-        state.pressure = {}
-        state.quota_pressure = {}
+        state.evictor.pressure = {}
+        state.evictor.quota_pressure = {}
         state.alarm_at = NO_ALARM
         meta = state.meta
         self._context = StepContext(state, self.config, meta.clock_ms, meta.revision, tenant)
@@ -123,7 +123,7 @@ class StagedDirectory(DirectoryHarness):
         self.state.nodes[name] = evolve(self.state.nodes[name], **fields)
 
     def change_link(self, name: NodeName, **fields: Any) -> None:
-        self.state.links[name] = evolve(self.state.links[name], **fields)
+        self.state.membership.links[name] = evolve(self.state.membership.links[name], **fields)
 
     def change_group(self, name: str, **fields: Any) -> None:
         group = self.state.groups[self.ids[name]]
@@ -144,9 +144,9 @@ class StagedDirectory(DirectoryHarness):
 
     def fail(self, name: NodeName, part: Part, subject: str = "", unreadable: bool = False) -> None:
         symptom = Symptom(part, subject, "fails", unreadable)
-        self.change_link(name, symptoms=(*self.state.links[name].symptoms, symptom))
+        self.change_link(name, symptoms=(*self.state.membership.links[name].symptoms, symptom))
 
     def set_reads(self, node: NodeName, load: int = 0, **rates: int) -> None:
         """Set a node's load and its groups' reads per 1,000 seconds, none by shared memory."""
         by_group = {self.ids[name]: (rate, rate) for name, rate in rates.items()}
-        self.state.read_rates[node] = NodeReadRates(NOW, load, by_group)
+        self.state.balancer.read_rates[node] = NodeReadRates(NOW, load, by_group)

@@ -1,7 +1,6 @@
 """The swarm's walks on copies of the directory and of a node."""
 
 import pytest
-from attrs import fields
 
 from pinfold.core.directory.handlers import sessions
 from pinfold.core.directory.recovery import rollback
@@ -9,6 +8,7 @@ from pinfold.core.node import io, registration
 from pinfold.verify.simulator import simulate
 from pinfold.verify.simulator.directory_walk import DirectoryWalk
 from pinfold.verify.simulator.node_walk import NodeWalk
+from tests.support.state_parts import read_all_fields
 
 
 def run_swarm(seed=0):
@@ -25,7 +25,7 @@ def test_walks_do_not_affect_the_run(monkeypatch):
 
 def list_dict_ids(state):
     """Return the identities of a state's tables, and of the tables inside them."""
-    values = [getattr(state, field.name) for field in fields(type(state))]
+    values = read_all_fields(state).values()
     outer = [value for value in values if type(value) is dict]
     inner = [value for table in outer for value in table.values() if type(value) is dict]
     return [id(table) for table in outer + inner]

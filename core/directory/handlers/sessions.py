@@ -53,7 +53,7 @@ def on_open_session(ctx: StepContext, event: OpenSession) -> None:
     if others and not event.join and max(others) > event.over:
         send_response(ctx, event.client, event.token, SessionTaken(max(others)))
         return
-    if event.name in state.orphaned_owners:
+    if event.name in state.leases.orphaned_owners:
         # Finish releasing the holds of ended sessions with this name, so that the new session does
         # not inherit them.
         holds.release_orphaned_holds(ctx, event.name)
@@ -211,7 +211,7 @@ def end_session(ctx: StepContext, sid: SessionId) -> int:
     for sequence in range(low, applied + 1):
         if state.answers.pop((sid, sequence), None) is not None:
             ctx.persist.append((effects.ANSWERS, (sid, sequence), None))
-    state.session_due.pop(sid, None)
+    state.leases.on_session_ended(sid)
     leases.clear_session_expiry(ctx, sid)
     ctx.persist.append((effects.SESSIONS, sid, None))
     if session.name in state.named:

@@ -36,7 +36,7 @@ def _choose_relay(state: DirectoryState, run: Group, source: Copy, near: NodeNam
     """Prefer a node that is loading the run, because it reads each block only once."""
     able = [
         name
-        for name, link in sorted(state.links.items())
+        for name, link in sorted(state.membership.links.items())
         if link.ready
         and link.can_relay
         and source.node in state.nodes[name].stores

@@ -1,6 +1,6 @@
 """Tracking of unreachable groups: those that follow a missing group in their chain (CHAIN-1).
 
-A change spreads down a chain through `DirectoryState.chain_checks`, one batch per `Tick`.
+A change spreads down a chain through `Chains.chain_checks`, one batch per `Tick`.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ def follows_gap(state: DirectoryState, group_id: GroupId) -> bool:
     if parent is None:
         return False
     parent = members.find_chain_group(state, parent)
-    return parent in state.unreachable or is_missing(state, parent)
+    return parent in state.chains.unreachable or is_missing(state, parent)
 
 
 def update_reachability(state: DirectoryState, group_id: GroupId) -> None:
+    chains = state.chains
     chunks = state.groups[group_id].spec.chunks
     is_unreachable = follows_gap(state, group_id)
-    state.unreachable_chunks += (is_unreachable - (group_id in state.unreachable)) * len(chunks)
+    chains.unreachable_chunks += (is_unreachable - (group_id in chains.unreachable)) * len(chunks)
     if is_unreachable:
-        state.unreachable[group_id] = None
+        chains.unreachable[group_id] = None
     else:
-        state.unreachable.pop(group_id, None)
+        chains.unreachable.pop(group_id, None)
     queue_children(state, *chunks)
 
 
@@ -41,7 +42,7 @@ def queue_children(state: DirectoryState, *chunks: GroupId, evict: bool = False)
     for parent in filter(state.children.__contains__, chunks):
         first = state.first_child.get(parent)
         for child in (*([first] if first else ()), *state.other_children.get(parent, ())):
-            state.chain_checks[child] = evict or state.chain_checks.get(child, False)
+            state.chains.chain_checks[child] = evict or state.chains.chain_checks.get(child, False)
 
 
 def find_parent_group(state: DirectoryState, spec: Spec) -> GroupId | None:

@@ -24,7 +24,7 @@ def does_node_report_component_failure(
 
     `subject` selects the affected shared store or peer, and is "" for a failure of the node itself.
     """
-    link = state.links.get(node)
+    link = state.membership.links.get(node)
     return (
         link is not None
         and bool(link.symptoms)
@@ -40,7 +40,9 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
     overload, avoiding the busy nodes would only overload the rest.
     """
     others = [
-        name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
+        name
+        for name, link in state.membership.links.items()
+        if link.ready and not state.nodes[name].draining
     ]
     for rank, part in enumerate(NODE_WIDE_PARTS, 1):
         if does_node_report_component_failure(state, node, part):
@@ -67,7 +69,7 @@ def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> 
 
 def list_unreadable_media(state: DirectoryState, node: NodeName) -> list[str]:
     """Return the shared stores that a node cannot read, and "" for its own disk."""
-    link = state.links.get(node)
+    link = state.membership.links.get(node)
     return [each.subject for each in link.symptoms if each.unreadable] if link else []
 
 
@@ -97,7 +99,7 @@ def list_nodes_unable_to_reach_source(
     return tuple(
         [
             name
-            for name in state.links
+            for name in state.membership.links
             if does_node_report_component_failure(
                 state, name, Part.PEER, Part.STORE, subject=subject
             )
@@ -119,8 +121,8 @@ def list_partial_failures(state: DirectoryState, node: NodeName) -> tuple[Sympto
     An unresponsive peer is shown by its node name, and is omitted once its lease has expired.
     """
     symptoms: list[Symptom] = []
-    if node in state.links:
-        for symptom in state.links[node].symptoms:
+    if node in state.membership.links:
+        for symptom in state.membership.links[node].symptoms:
             if symptom.part is Part.PEER:
                 peers = [
                     peer.name

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
-from typing import Final
+from functools import cache
 
-from pinfold.core.directory.state import DirectoryState
+from pinfold.core.directory.state import PARTS, DirectoryState
 from pinfold.core.split_tables import split_if_large
 from pinfold.core.state_fields import Trait, list_fields
 
-TABLES: Final = list_fields(DirectoryState, Trait.LARGE)
-NESTED_TABLES: Final = attrgetter(*list_fields(DirectoryState, Trait.LARGE_VALUES))
+_list_tables = cache(list_fields)
 
 
 def split_large_tables(state: DirectoryState) -> None:
     """Replace each dict that has reached `SPLIT_SIZE` with a `SplitTable`, without copying it."""
-    for name in TABLES:
-        setattr(state, name, split_if_large(getattr(state, name)))
-    for outer in NESTED_TABLES(state):
-        outer.update({key: split_if_large(table) for key, table in outer.items()})
+    for holder in (state, *[getattr(state, name) for name in PARTS]):
+        kind: type = type(holder)
+        for name in _list_tables(kind, Trait.LARGE):
+            setattr(holder, name, split_if_large(getattr(holder, name)))
+        for name in _list_tables(kind, Trait.LARGE_VALUES):
+            outer = getattr(holder, name)
+            outer.update({key: split_if_large(table) for key, table in outer.items()})

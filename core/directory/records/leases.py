@@ -30,14 +30,14 @@ def persist_lease_expiries(state: DirectoryState, config: DirectoryConfig) -> li
         if session_id not in state.session_leases:
             lease = state.session_leases[session_id] = Lease(now + session.lease_ms)
             writes.append((effects.SESSION_LEASES, session_id, lease))
-        state.session_due[session_id] = state.session_leases[session_id].due
+        state.leases.session_due[session_id] = state.session_leases[session_id].due
     for name, node in state.nodes.items():
         if not node.alive:
             continue
         if name not in state.node_leases:
             lease = state.node_leases[name] = Lease(now + config.node_lease_ms)
             writes.append((effects.NODE_LEASES, name, lease))
-        state.node_due[name] = state.node_leases[name].due
+        state.leases.node_due[name] = state.node_leases[name].due
     state.saved_ms = now
     return writes
 
@@ -45,7 +45,7 @@ def persist_lease_expiries(state: DirectoryState, config: DirectoryConfig) -> li
 def renew_session_lease(ctx: StepContext, session_id: SessionId) -> None:
     """Extend a session's lease to its full length from now."""
     clear_session_expiry(ctx, session_id)
-    ctx.state.session_due[session_id] = ctx.now + ctx.state.sessions[session_id].lease_ms
+    ctx.state.leases.session_due[session_id] = ctx.now + ctx.state.sessions[session_id].lease_ms
 
 
 def clear_session_expiry(ctx: StepContext, session_id: SessionId) -> None:
@@ -57,7 +57,7 @@ def clear_session_expiry(ctx: StepContext, session_id: SessionId) -> None:
 def renew_node_lease(ctx: StepContext, name: NodeName) -> None:
     """Extend a node's lease to its full length from now."""
     clear_node_expiry(ctx, name)
-    ctx.state.node_due[name] = ctx.now + ctx.config.node_lease_ms
+    ctx.state.leases.node_due[name] = ctx.now + ctx.config.node_lease_ms
 
 
 def clear_node_expiry(ctx: StepContext, name: NodeName) -> None:

@@ -93,4 +93,4 @@ def list_nodes_too_old_for(state: DirectoryState, spec: Spec) -> tuple[NodeName,
     """Return the nodes that must not get a group, because it is a run and they predate runs."""
     if not spec.members:
         return ()
-    return tuple([name for name, link in state.links.items() if not link.run_slots])
+    return tuple([name for name, link in state.membership.links.items() if not link.run_slots])

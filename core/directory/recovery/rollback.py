@@ -76,7 +76,10 @@ def halt_if_node_is_ahead(ctx: StepContext, event: Heartbeat) -> bool:
         or not state.marks.get(SELF_KEY, _UNMARKED).skipped
     ):
         return False
-    is_ahead = (event.term, event.number) > (state.meta.term, state.numbers.get(node.name, 0))
+    is_ahead = (event.term, event.number) > (
+        state.meta.term,
+        state.membership.numbers.get(node.name, 0),
+    )
     if (
         is_ahead
         if event.incarnation == node.incarnation

@@ -383,7 +383,7 @@ TOPICS: Final[dict[str, Callable[[World], bool]]] = {
     ),
     "two groups sharing capacity": lambda world: (
         len(world.participants.groups) > 1
-        and any(state.pressure for state in _list_directory_states(world))
+        and any(state.evictor.pressure for state in _list_directory_states(world))
     ),
     "replicas": lambda world: any(
         copy.role is Role.REPLICA

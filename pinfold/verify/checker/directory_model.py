@@ -207,11 +207,11 @@ def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
 
     The directory then treats an order as lost if this heartbeat does not acknowledge it.
     """
-    link = machine.state.links.get(event.node)
+    link = machine.state.membership.links.get(event.node)
     if link is None:
         return machine
     backdated = machine.copy()
-    backdated.state.links[event.node] = evolve(
+    backdated.state.membership.links[event.node] = evolve(
         link, seen_at=machine.state.meta.clock_ms - machine.config.repair_ms
     )
     return backdated
@@ -298,10 +298,10 @@ def iter_directory_actions(
     yield DirectoryAction(("tick",), ANY_TIME, lambda: step_directory(participants, model, Tick()))
     state = machine.state
     timer = partial(_make_timer_action, participants, model)
-    for session in state.session_due:
+    for session in state.leases.session_due:
         expire = partial(_expire_session, session)
         yield timer(("session over", session), "expire", expire, "session", session)
-    for name in state.node_due:
+    for name in state.leases.node_due:
         expire = partial(_expire_node_lease, name)
         yield timer(("lease over", name), "lapse", expire, "node", participants.node_index[name])
     for copy_id, group in sorted(
@@ -320,7 +320,7 @@ def iter_directory_actions(
             label = ("grace over", str(copy_id))
             trigger = ANY_TIME
         yield timer(label, trigger, partial(_expire_copy_deadline, group, copy_id))
-    for session in state.deferred:
+    for session in state.admission.deferred:
         yield timer(("wait over", session), ANY_TIME, partial(_expire_deferred_command, session))
     # While deletions are pending, only the timer "repair" resends them, which bounds their numbers.
     if participants.file.background and not state.unfreed:
@@ -354,31 +354,39 @@ def _run_background_work(participants: Participants, model: DirectoryModel) -> D
     """Tick as if a long time had passed without reads, while all leases were renewed."""
     assert model.machine is not None
     state = model.machine.state.copy()
-    state.repair_at = state.balance_at = LONG_AGO
+    state.repair_at = state.balancer.balance_at = LONG_AGO
     if state.under_replicated:
         state.started_at = LONG_AGO
-    state.read_rates.clear()
-    state.fresh = dict.fromkeys(state.fresh, LONG_AGO)
-    state.hot = {group: evolve(hot, warm_at=LONG_AGO) for group, hot in state.hot.items()}
+    state.balancer.read_rates.clear()
+    state.loader.fresh = dict.fromkeys(state.loader.fresh, LONG_AGO)
+    state.balancer.hot = {
+        group: evolve(hot, warm_at=LONG_AGO) for group, hot in state.balancer.hot.items()
+    }
     # In these two cases, a client would poll forever instead of timing out.
-    if not (participants.file.ordered or state.erasures):
-        state.waiters = {key: evolve(waiter, due=NOW) for key, waiter in state.waiters.items()}
-    state.scans |= {name: evolve(scan, due=NOW) for name, scan in state.scans.items() if scan.node}
+    if not (participants.file.ordered or state.purger.erasures):
+        state.waits.waiters = {
+            key: evolve(waiter, due=NOW) for key, waiter in state.waits.waiters.items()
+        }
+    state.store_watch.scans |= {
+        name: evolve(scan, due=NOW) for name, scan in state.store_watch.scans.items() if scan.node
+    }
     # A repair waits for an absent copy for a multiple of the lease.
     config = evolve(model.machine.config, node_lease_ms=0)
     return step_directory(participants, model, Tick(), Directory(config, state))
 
 
 def _expire_session(session: SessionId, state: DirectoryState) -> None:
-    state.session_due[session] = state.meta.clock_ms
+    state.leases.session_due[session] = state.meta.clock_ms
 
 
 def _expire_deferred_command(session: SessionId, state: DirectoryState) -> None:
-    state.deferred[session] = evolve(state.deferred[session], due=state.meta.clock_ms)
+    state.admission.deferred[session] = evolve(
+        state.admission.deferred[session], due=state.meta.clock_ms
+    )
 
 
 def _expire_node_lease(node: NodeName, state: DirectoryState) -> None:
-    state.node_due[node] = state.meta.clock_ms
+    state.leases.node_due[node] = state.meta.clock_ms
 
 
 def _expire_copy_deadline(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:
@@ -401,5 +409,5 @@ def _expire_repair_timer(state: DirectoryState) -> None:
 
 def _expire_scan_timers(state: DirectoryState) -> None:
     _expire_repair_timer(state)
-    for name, scan in list(state.scans.items()):
-        state.scans[name] = evolve(scan, due=state.meta.clock_ms)
+    for name, scan in list(state.store_watch.scans.items()):
+        state.store_watch.scans[name] = evolve(scan, due=state.meta.clock_ms)

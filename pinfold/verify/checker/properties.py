@@ -79,7 +79,11 @@ def list_new_answers(before: DirectoryState, ready: Ready) -> list[Any]:
 def _check_idempotent(after: Directory, event: Any, ready: Ready) -> None:
     """ONCE-1: a duplicate changes no durable state, and a command gets the same response."""
     inner = event.event if type(event) is ForTenant else event
-    if type(inner) not in IDEMPOTENT_EVENTS or after.state.halted or after.state.comparing:
+    if (
+        type(inner) not in IDEMPOTENT_EVENTS
+        or after.state.halted
+        or after.state.inventories.comparing
+    ):
         return
     twice = after.copy()
     second_ready = twice.step(event, NOW)

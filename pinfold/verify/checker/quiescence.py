@@ -54,7 +54,7 @@ def find_pending_work(
 
 
 def _find_pending_in_directory(state: DirectoryState) -> str:
-    if state.pressure or state.eviction_blocked:
+    if state.evictor.pressure or state.evictor.eviction_blocked:
         return "a capacity request is pending"
     return next((finding.what for finding in find_unfinished_work(state)), "")
 
@@ -87,7 +87,7 @@ def _find_pending_at_node(
         or not link.registered
     ):
         return f"{name} is not registered"
-    if not state.links[record.name].ready:
+    if not state.membership.links[record.name].ready:
         return f"{name} has sent no inventory"
     if link.term != state.meta.term:
         return f"{name} does not know the term"
@@ -128,11 +128,11 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
         or (record.incarnation, state.meta.term) != (link.incarnation, link.term)
     ):
         return True
-    if not link.registered or not state.links[name].ready:
+    if not link.registered or not state.membership.links[name].ready:
         return True
-    if state.purge_passes and state.links[name].has_unknown_copies:
+    if state.purger.purge_passes and state.membership.links[name].has_unknown_copies:
         return True
-    if state.links[name].erased < max(state.erasures.values(), default=-1):
+    if state.membership.links[name].erased < max(state.purger.erasures.values(), default=-1):
         return True
     listed = state.copies_at.get(name, {})
     if {copy_id for copy_id, copy in node.copies.items() if not copy.store} != set(listed):

@@ -508,7 +508,7 @@ def _is_client_exit(change: Change) -> bool:
 def _owns_anything(state: DirectoryState, session: SessionId) -> bool:
     """Return whether the end of a session would release a hold, a write or a deferred command."""
     return (
-        session in state.deferred
+        session in state.admission.deferred
         or any(hold.session == session for hold in state.holds)
         or any(group.writer == session for group in state.groups.values())
     )

@@ -110,7 +110,7 @@ def _find_predecessor(step: Step) -> Group | None:
 
 def _list_free_choices(step: Step) -> list[NodeName]:
     """Return the nodes that the `affinity` policy can choose without causing an eviction."""
-    if step.event.node or step.config.placement != "affinity" or step.before.claimed:
+    if step.event.node or step.config.placement != "affinity" or step.before.admission.claimed:
         return []
     return _list_roomy_nodes(step, min(step.config.low, SPILL_LOW))
 
@@ -125,7 +125,7 @@ def check_replica_can_reach_source(step: Step) -> None:
         return
     *_, replica = copies
     address = source.node if source.store else state.nodes[source.node].address
-    if any(symptom.subject == address for symptom in state.links[replica.node].symptoms):
+    if any(symptom.subject == address for symptom in state.membership.links[replica.node].symptoms):
         for node in _list_open_nodes(step, step.named_spec):
             require(not _can_fetch(node, copies), "CAP-2", "a replica passes over {}", node.name)
 
@@ -154,9 +154,9 @@ def check_lack_of_space_starts_eviction(step: Step) -> None:
     if refusal.reason != "NoSpace":
         return
     if refusal.check == "quota":
-        asked = step.after.quota_pressure.get(step.named_spec.key.tenant, 0)
+        asked = step.after.evictor.quota_pressure.get(step.named_spec.key.tenant, 0)
     elif refusal.check == "has_room" and (targets := _find_possible_targets(step)):
-        requests = step.after.pressure.items()
+        requests = step.after.evictor.pressure.items()
         asked = max((slots for nodes, slots in requests if targets <= set(nodes)), default=0)
     else:
         return
@@ -175,8 +175,8 @@ def check_command_keeps_requests_for_space(step: Step) -> None:
     if not step.session:
         return
     for table in "pressure", "quota_pressure":
-        for key, slots in getattr(step.before, table).items():
-            is_kept = getattr(step.after, table).get(key, -1) >= slots
+        for key, slots in getattr(step.before.evictor, table).items():
+            is_kept = getattr(step.after.evictor, table).get(key, -1) >= slots
             require(is_kept or not key, "CAP-2", "a command lowers the {} of {}", table, key)
 
 
@@ -185,7 +185,9 @@ def check_cached_put_evicts_nothing(step: Step) -> None:
     """EVICT-1: a put of a group that is in memory neither evicts nor claims space."""
     before, after = step.before, step.after
     if any(get_tier(before, copy) < Tier.SSD for copy in list_readable(before, step.named_group)):
-        is_same = before.copies == after.copies and before.claimed == after.claimed
+        is_same = (
+            before.copies == after.copies and before.admission.claimed == after.admission.claimed
+        )
         require(is_same, "EVICT-1", "a put of a cached group makes space")
 
 
@@ -208,7 +210,7 @@ def check_put_evicts_within_quota(step: Step) -> None:
         return
     if put.avoid or put.unreachable or step.cut_off:
         return
-    if state.recounting is not None or _is_above_quota(step):
+    if state.evictor.recounting is not None or _is_above_quota(step):
         return
     own = [group for group in state.groups.values() if group.spec.key.tenant == put.spec.key.tenant]
     is_blocked = any(_may_block_quota(state, group) for group in own)
@@ -263,13 +265,13 @@ def check_put_evicts_no_more_than_needed(step: Step) -> None:
     if not copies or len(copies) != len(victims) or step.is_near_copy_limit(state, copies[0].node):
         return
     node = copies[0].node
-    if node in state.stranded:  # the watermarks apply to its memory alone
+    if node in state.stuck_space.stranded:  # the watermarks apply to its memory alone
         return
     capacity = step.find_capacity(state, node)
     taken = count_unfreed_slots(state, node) + spec.slots
-    if state.links[node].symptoms:  # a hung transfer can keep freed slots in use
-        taken += state.stuck_freeing.get(node, 0)
-    taken += state.links[node].stalled  # so can a stalled client
+    if state.membership.links[node].symptoms:  # a hung transfer can keep freed slots in use
+        taken += state.stuck_space.stuck_freeing.get(node, 0)
+    taken += state.membership.links[node].stalled  # so can a stalled client
     above_watermark = taken - step.config.high * capacity // 1000
     needed = max(taken - capacity, min(spec.slots, above_watermark))
     sizes = [copy.slots for copy in copies]
@@ -279,7 +281,7 @@ def check_put_evicts_no_more_than_needed(step: Step) -> None:
 
 
 def _is_lone_new_put(step: Step) -> bool:
-    return not step.before.deferred and step.named_group not in step.before.groups
+    return not step.before.admission.deferred and step.named_group not in step.before.groups
 
 
 def _list_victims(step: Step) -> list[Group]:
@@ -300,7 +302,13 @@ def check_put_evicts_instead_of_failing(step: Step) -> None:
     has_quota = step.find_quota(put.spec.key.tenant)
     if step.answer.refusal.check != "has_room" or has_quota or not _is_lone_new_put(step):
         return
-    excused = {*state.slow_to_free, *state.shrunk, put.avoid, *put.unreachable, *step.cut_off}
+    excused = {
+        *state.admission.slow_to_free,
+        *state.membership.shrunk,
+        put.avoid,
+        *put.unreachable,
+        *step.cut_off,
+    }
     for node in _list_open_nodes(step, put.spec):
         kept = _count_unevictable_slots(state, node.name, put.spec.priority)
         is_full = kept + put.spec.slots > node.capacity
@@ -321,8 +329,8 @@ def check_waiting_put_claims_its_space(step: Step) -> None:
     """CAP-2: a put that starts to wait claims its size on a node that is freeing space."""
     before = step.before
     spec = step.event.spec
-    wait = step.after.deferred.get(step.session)
-    if wait is None or step.session in before.deferred:
+    wait = step.after.admission.deferred.get(step.session)
+    if wait is None or step.session in before.admission.deferred:
         return
     require(len(wait.claims) == 1 and wait.due > step.now, "CAP-2", "{} is wrong", wait)
     ((node, slots),) = wait.claims
@@ -338,26 +346,32 @@ def check_waiting_put_claims_its_space(step: Step) -> None:
 def check_waiting_put_protects_parent(step: Step) -> None:
     """EVICT-2: exactly the parents of waiting puts are kept as if they had a child."""
     state = step.after
-    if state.deferred or state.extending:
-        parents = Counter(parent for wait in state.deferred.values() for parent in wait.parents)
-        require(state.extending == parents, "EVICT-2", "a waiting put's parent is not protected")
+    if state.admission.deferred or state.admission.extending:
+        parents = Counter(
+            parent for wait in state.admission.deferred.values() for parent in wait.parents
+        )
+        require(
+            state.admission.extending == parents,
+            "EVICT-2",
+            "a waiting put's parent is not protected",
+        )
 
 
 @on_step(Tick, reports.Report)
 def check_put_waits_only_for_space(step: Step) -> None:
     """CAP-2: a put waits only until its deadline, and while its node is freeing the space."""
     state = step.after
-    for wait in state.deferred.values():
+    for wait in state.admission.deferred.values():
         require(wait.due > step.now, "CAP-2", "a put waits beyond its limit")
-    if state.deferred and state.deferred == step.before.deferred:
-        *_, session = state.deferred
+    if state.admission.deferred and state.admission.deferred == step.before.admission.deferred:
+        *_, session = state.admission.deferred
         is_awaiting = any(
             node in state.freeing
             and (_lacks_slots(step, state, node, slots) or step.is_near_copy_limit(state, node))
-            for node, slots in state.deferred[session].claims
+            for node, slots in state.admission.deferred[session].claims
         )
         require(is_awaiting, "CAP-2", "a put waits for nothing")
-        if len(state.deferred) == 1:
+        if len(state.admission.deferred) == 1:
             require(session in state.sessions, "CAP-2", "a put outlasts its session")
 
 
@@ -365,18 +379,23 @@ def check_put_waits_only_for_space(step: Step) -> None:
 def check_put_waits_until_deadline(step: Step) -> None:
     """CAP-2: a put gives up on a node only at its deadline, and later puts then avoid that node."""
     before, after = step.before, step.after
-    if len(before.deferred) != 1:
+    if len(before.admission.deferred) != 1:
         return
-    ((session, wait),) = before.deferred.items()
+    ((session, wait),) = before.admission.deferred.items()
     is_cancelled = session not in after.sessions or type(wait.commands[0].body) is commands.Cancel
-    if is_cancelled or after.deferred.get(session) == wait:
+    if is_cancelled or after.admission.deferred.get(session) == wait:
         return
     for node, slots in wait.claims:
         has_freed = before.copies_at.get(node, {}).keys() - after.copies_at.get(node, {})
         was_awaited = node in before.freeing and _lacks_slots(step, before, node, slots)
         if was_awaited and not has_freed and after.nodes[node].alive:
             require(wait.due <= step.now, "CAP-2", "a put stops waiting for {}", node)
-            require(node in after.slow_to_free, "CAP-2", "the next put would wait for {} too", node)
+            require(
+                node in after.admission.slow_to_free,
+                "CAP-2",
+                "the next put would wait for {} too",
+                node,
+            )
 
 
 def _lacks_slots(step: Step, state: DirectoryState, node: NodeName, slots: int) -> bool:

@@ -89,7 +89,7 @@ def _find_body(step: Step, response: Answered) -> Any:
     """Return the command that got a response: the step's own, or one that waited for space."""
     if type(step.event) is commands.Command:
         return step.event.body
-    waiting = step.before.deferred[response.session].commands
+    waiting = step.before.admission.deferred[response.session].commands
     (command,) = [each for each in waiting if each.sequence == response.sequence]
     return command.body
 

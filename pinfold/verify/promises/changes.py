@@ -41,7 +41,7 @@ def check_node_fails_only_with_cause(step: Step) -> None:
     for name, node in step.before.nodes.items():
         if node.alive and not step.after.nodes[name].alive:
             has_left = type(event) is reports.Heartbeat and event.node == name and event.last
-            has_expired = step.before.node_due[name] <= step.now
+            has_expired = step.before.leases.node_due[name] <= step.now
             require(has_left or has_expired, "LEASE-2", "a node fails early")
 
 
@@ -252,14 +252,17 @@ def check_unreachable_group_is_not_spilled(step: Step) -> None:
     """CHAIN-1: eviction spills no group that lies behind a gap in its chain."""
     for group, copy in step.reservations:
         if copy.store and group.cause is Cause.PRESSURE and not step.session:
-            is_cut_off = group.id in step.before.unreachable and group.id in step.after.unreachable
+            is_cut_off = (
+                group.id in step.before.chains.unreachable
+                and group.id in step.after.chains.unreachable
+            )
             require(not is_cut_off, "CHAIN-1", "an unreachable group is spilled")
 
 
 @on_change()
 def check_new_copy_fits_quota(step: Step) -> None:
     """QUOTA-1: no new copy exceeds a quota, and one above its high watermark starts eviction."""
-    if step.before.recounting is not None:  # a changed quota is not in force yet
+    if step.before.evictor.recounting is not None:  # a changed quota is not in force yet
         return
     for group, copy in step.reservations:
         tenant = group.spec.key.tenant
@@ -273,7 +276,12 @@ def check_new_copy_fits_quota(step: Step) -> None:
                 continue
             used += copy.slots
         elif step.session and used * 1000 > quota * step.config.high:
-            require(tenant in step.after.quota_pressure, "QUOTA-1", "{} starts no eviction", tenant)
+            require(
+                tenant in step.after.evictor.quota_pressure,
+                "QUOTA-1",
+                "{} starts no eviction",
+                tenant,
+            )
         require(
             used <= quota, "QUOTA-1", "a new copy takes {} to {} of {} slots", tenant, used, quota
         )
@@ -352,7 +360,9 @@ def _may_lose_object(step: Step, group: GroupId) -> bool:
 def _is_gone_from_node(step: Step, copy: Copy) -> bool:
     node = step.before.nodes.get(copy.node)
     is_reported = getattr(step.event, "node", "") == copy.node
-    is_in_long_inventory = type(step.event) is Tick and copy.node in step.before.comparing
+    is_in_long_inventory = (
+        type(step.event) is Tick and copy.node in step.before.inventories.comparing
+    )
     is_overdue = copy.absent and copy.due <= step.now
     is_forgotten = node is not None and node.boot == FORGOTTEN
     return is_reported or is_in_long_inventory or is_overdue or is_forgotten

@@ -191,7 +191,7 @@ def _tell_model_about_node(step: Step, model: Reference) -> None:
     if step.list_sent(orders.Registered):
         model.start_node(event, step.now)
     elif type(event) is reports.Inventory and event.node in model.hosts:
-        link = step.after.links.get(event.node)
+        link = step.after.membership.links.get(event.node)
         if link and link.run_slots == event.run_slots:  # it was accepted
             model.note_release(event.node, has_runs=event.run_slots > 0)
     elif type(event) is reports.Heartbeat and event.node in model.hosts:

@@ -46,11 +46,11 @@ def _sleeps(step: Step) -> bool:
 
 
 def _iter_deadlines(state: DirectoryState) -> Iterator[int]:
-    yield from state.session_due.values()
-    yield from state.node_due.values()
-    for waiter in state.waiters.values():
+    yield from state.leases.session_due.values()
+    yield from state.leases.node_due.values()
+    for waiter in state.waits.waiters.values():
         yield waiter.due
-    for put in state.deferred.values():
+    for put in state.admission.deferred.values():
         yield put.due
     for group, copies in state.copies.items():
         for copy in copies:
@@ -70,9 +70,18 @@ def check_unfinished_work_continues(step: Step) -> None:
     state = step.after
     if not _sleeps(step):
         return
-    cleanups = state.orphaned_owners, state.expiring_nodes, state.comparing, state.chain_checks
+    cleanups = (
+        state.leases.orphaned_owners,
+        state.membership.expiring_nodes,
+        state.inventories.comparing,
+        state.chains.chain_checks,
+    )
     require(not any(cleanups), "TIME-1", "the directory sleeps between two batches")
-    require(not (state.pressure or state.quota_pressure), "TIME-1", "a request for space waits")
+    require(
+        not (state.evictor.pressure or state.evictor.quota_pressure),
+        "TIME-1",
+        "a request for space waits",
+    )
     for group in state.groups.values():
         require(group.state is not EVICTED, "TIME-1", "the record of an evicted group stays")
         if group.leaving and group.state is not WRITING:
@@ -102,15 +111,19 @@ def check_report_resumes_transfers(step: Step) -> None:
     """TIME-1: a report that changes a copy lets the queued loads and repairs continue."""
     before = step.before
     if _sleeps(step) and step.ready.persist and step.after.nodes == before.nodes:
-        require(not (before.prefetches or before.repairing), "TIME-1", "queued transfers wait")
+        require(
+            not (before.loader.prefetches or before.repairs.repairing),
+            "TIME-1",
+            "queued transfers wait",
+        )
 
 
 @on_step()
 def check_new_node_resumes_drain(step: Step) -> None:
     """DRAIN-1: a drain that has found no target tries again when a node becomes ready."""
-    if step.after.futile_visits and type(step.event) is not Tick:
-        for name, link in step.after.links.items():
-            has_joined = link.ready and not step.before.links.get(name, link).ready
+    if step.after.drains.futile_visits and type(step.event) is not Tick:
+        for name, link in step.after.membership.links.items():
+            has_joined = link.ready and not step.before.membership.links.get(name, link).ready
             require(not has_joined, "DRAIN-1", "a drain ignores {}", name)
 
 
@@ -120,8 +133,8 @@ def check_ended_session_loses_holds(step: Step) -> None:
     if not _is_releasing_holds(step):
         return
     released = _count_released_holds(step)
-    for owner in step.after.orphaned_owners:
-        if type(step.event) is Tick or owner not in step.before.orphaned_owners:
+    for owner in step.after.leases.orphaned_owners:
+        if type(step.event) is Tick or owner not in step.before.leases.orphaned_owners:
             require(released[owner], "HOLD-2", "the holds of an ended session are not released")
 
 
@@ -132,7 +145,9 @@ def check_holds_are_released_in_batches(step: Step) -> None:
         return
     live = {session.owner for session in step.after.sessions.values()}
     for owner, count in _count_released_holds(step).items():
-        has_just_expired = type(step.event) is Tick and owner not in step.before.orphaned_owners
+        has_just_expired = (
+            type(step.event) is Tick and owner not in step.before.leases.orphaned_owners
+        )
         # A loss replaces the record of a prefix pin, which looks like a release.
         if not (owner in live or owner in step.after.lost or has_just_expired):
             require(
@@ -146,7 +161,7 @@ def _has_written(step: Step) -> bool:
 
 def _is_releasing_holds(step: Step) -> bool:
     is_closing = type(step.event) is commands.CloseSession
-    return _has_written(step) and (is_closing or bool(step.before.orphaned_owners))
+    return _has_written(step) and (is_closing or bool(step.before.leases.orphaned_owners))
 
 
 def _count_released_holds(step: Step) -> Counter[object]:
@@ -158,7 +173,7 @@ def _count_released_holds(step: Step) -> Counter[object]:
 def check_copies_become_absent_in_batches(step: Step) -> None:
     """LIMIT-1: a step marks at most one batch of a failed node's copies as absent."""
     before, after = step.before, step.after
-    if _has_written(step) and (before.nodes != after.nodes or before.expiring_nodes):
+    if _has_written(step) and (before.nodes != after.nodes or before.membership.expiring_nodes):
         for count in (_count_absent(after) - _count_absent(before)).values():
             require(
                 count <= step.config.housekeeping_items, "LIMIT-1", "{} copies lapse at once", count
@@ -181,7 +196,7 @@ def check_full_location_starts_eviction(step: Step) -> None:
 
 def _writes_while_asleep(step: Step) -> bool:
     """Return whether only the step's own changes can be the cause of a tick."""
-    if type(step.event) is Tick or step.before.deferred or step.after.deferred:
+    if type(step.event) is Tick or step.before.admission.deferred or step.after.admission.deferred:
         return False
     return _has_written(step) and step.before.alarm_at > step.now
 
@@ -212,7 +227,11 @@ def check_no_tick_without_work(step: Step) -> None:
 
 def _may_be_above_watermark(step: Step, copy: Copy) -> bool:
     state = step.after
-    if copy.store or step.is_near_copy_limit(state, copy.node) or copy.node in state.stranded:
+    if (
+        copy.store
+        or step.is_near_copy_limit(state, copy.node)
+        or copy.node in state.stuck_space.stranded
+    ):
         return True
     high = min(step.config.high, SPILL_HIGH) if step.config.spill else step.config.high
     return state.used[copy.node] * 1000 > high * step.find_capacity(state, copy.node)
@@ -220,12 +239,24 @@ def _may_be_above_watermark(step: Step, copy: Copy) -> bool:
 
 def _has_work(step: Step) -> bool:
     before, after = step.before, step.after
-    evictions = after.pressure, after.quota_pressure, after.evicting_to_low, after.eviction_blocked
-    queues = after.ending, after.chain_checks, after.shared_prefixes, after.prefetches
+    evictions = (
+        after.evictor.pressure,
+        after.evictor.quota_pressure,
+        after.evictor.evicting_to_low,
+        after.evictor.eviction_blocked,
+    )
+    queues = (
+        after.ending,
+        after.chains.chain_checks,
+        after.repairs.shared_prefixes,
+        after.loader.prefetches,
+    )
     is_due = any(due <= step.now for due in after.timed)
     # An eviction may retire a replica without a grace period, and then free it with its group.
     is_due |= any(0 < copy.due <= step.now for _, new in step.transitions for copy in new.copies)
     is_draining = any(group.cause is Cause.DRAIN for group in before.groups.values())
     # A put may reuse the record in the same step, after its deletion has asked for the tick.
     has_emptied_record = any(not new.copies for _, new in step.transitions)
-    return any((*evictions, *queues, before.repairing, is_due, is_draining, has_emptied_record))
+    return any(
+        (*evictions, *queues, before.repairs.repairing, is_due, is_draining, has_emptied_record)
+    )

@@ -56,7 +56,7 @@ def check_viewed_group_is_not_evicted(step: Step) -> None:
     """EVICT-2: a group is not evicted for space while its node reports a view of it."""
     for victim in _list_evicted_for_space(step):
         for copy in step.before.copies[victim.id]:
-            is_viewed = copy.id in step.after.viewed.get(copy.node, ())
+            is_viewed = copy.id in step.after.stuck_space.viewed.get(copy.node, ())
             is_drained = any(node.draining for node in step.after.nodes.values())
             require(not is_viewed or is_drained, "EVICT-2", "a viewed group is evicted")
 
@@ -66,7 +66,7 @@ def check_stranded_copy_is_not_evicted(step: Step) -> None:
     """EVICT-1: no copy is evicted for space from a disk that cannot delete it."""
     for victim in _list_evicted_for_space(step):
         (copy, *others) = step.before.copies[victim.id]
-        disks = [state.stranded.get(copy.node) for state in (step.before, step.after)]
+        disks = [state.stuck_space.stranded.get(copy.node) for state in (step.before, step.after)]
         is_known = all(disk is not None and disk.after is None for disk in disks)
         if is_known and not others and not _may_evict_for_other_limit(step):
             is_on_disk = all(records.is_stranded(each, copy) for each in (step.before, step.after))
@@ -100,7 +100,11 @@ def _iter_alternatives(step: Step, victim: Group) -> Iterator[Group]:
     """Yield the tenant's unheld chain ends whose only copy is where the victim's was."""
     before, after = step.before, step.after
     nodes = [copy.node for copy in before.copies[victim.id]]
-    parents = {*before.children, *before.extending, *[put.parent for put in step.list_puts()]}
+    parents = {
+        *before.children,
+        *before.admission.extending,
+        *[put.parent for put in step.list_puts()],
+    }
     for group in after.groups.values():
         if group is not before.groups.get(group.id) or not is_plainly_evictable(before, group):
             continue
@@ -129,7 +133,7 @@ def check_eviction_stops_at_low_watermark(step: Step) -> None:
 def check_node_spills_instead_of_evicting(step: Step) -> None:
     """EVICT-1: while no put needs the space, a node that can spill drops no head of a chain."""
     before, after = step.before, step.after
-    if not step.config.spill or before.unreachable or after.unreachable:
+    if not step.config.spill or before.chains.unreachable or after.chains.unreachable:
         return
     victims = _list_evicted_for_space(step)
     if any(victim.spec.parent for victim in victims):
@@ -144,7 +148,7 @@ def check_node_spills_instead_of_evicting(step: Step) -> None:
 
 
 def _count_demanded_slots(step: Step) -> int:
-    refused = max(step.before.pressure.values(), default=0)
+    refused = max(step.before.evictor.pressure.values(), default=0)
     return refused + sum(put.slots for put in step.list_puts())
 
 
@@ -162,7 +166,7 @@ def _is_limited_by_slots(step: Step, node: NodeName) -> bool:
     before, after = step.before, step.after
     if step.is_near_copy_limit(before, node) or step.is_near_copy_limit(after, node):
         return False
-    if node in before.stranded or node in after.stranded:
+    if node in before.stuck_space.stranded or node in after.stuck_space.stranded:
         return False
     return after.nodes[node].alive and not get_link(after, node).symptoms
 
@@ -174,11 +178,11 @@ def _may_evict_for_other_limit(step: Step) -> bool:
         return True
     is_flush = type(step.event) is reports.Heartbeat and SpaceRequest(*step.event.evict).id
     has_quotas = config.quotas or state.tenants
-    is_balancing = state.hot or state.read_rates or state.shared_prefixes
-    is_copying = state.prefetches or state.under_replicated or state.repairing
+    is_balancing = state.balancer.hot or state.balancer.read_rates or state.repairs.shared_prefixes
+    is_copying = state.loader.prefetches or state.under_replicated or state.repairs.repairing
     is_draining = any(node.draining for node in state.nodes.values())
     lacks_records = (
-        () in state.pressure or len(state.groups) * 1000 >= config.high * config.groups_max
+        () in state.evictor.pressure or len(state.groups) * 1000 >= config.high * config.groups_max
     )
     return any((is_flush, has_quotas, is_balancing, is_copying, is_draining, lacks_records))
 
@@ -231,8 +235,8 @@ def check_abandoned_transfer_may_be_stuck(step: Step) -> None:
         is_abandoned = old and old.role is INCOMING and new.role is FREEING
         if is_abandoned and new.id in state.group_of and not new.store:
             abandoned[new.node] += new.slots
-    for node in *abandoned, *state.stuck_freeing:
-        stuck = state.stuck_freeing.get(node, 0)
+    for node in *abandoned, *state.stuck_space.stuck_freeing:
+        stuck = state.stuck_space.stuck_freeing.get(node, 0)
         require(stuck >= abandoned[node], "CAP-2", "an abandoned copy counts as free")
         require(stuck <= state.freeing.get(node, 0), "CAP-2", "freed slots count as stuck")
 
@@ -270,7 +274,7 @@ def check_group_expires_on_time(step: Step) -> None:
 def check_shrunk_location_is_evicted(step: Step) -> None:
     """CAP-2: the directory does not sleep while an unheld copy exceeds a reduced capacity."""
     state = step.after
-    if not state.shrunk:
+    if not state.membership.shrunk:
         return
     for group in _list_spared_groups(step):
         readable = list_readable(state, group.id)
@@ -280,7 +284,9 @@ def check_shrunk_location_is_evicted(step: Step) -> None:
             continue
         for copy in [each for each in readable if not records.is_stranded(state, each)]:
             staying = state.used[copy.node] - state.leaving.get(copy.node, 0)
-            is_over = copy.node in state.shrunk and staying > step.find_capacity(state, copy.node)
+            is_over = copy.node in state.membership.shrunk and staying > step.find_capacity(
+                state, copy.node
+            )
             require(not is_over, "CAP-2", "{} stays above its capacity", copy.node)
 
 
@@ -289,7 +295,7 @@ def check_tenant_above_quota_is_evicted(step: Step) -> None:
     """CAP-2: a tenant with an unheld group stays above its quota only until a retry."""
     state = step.after
     for tenant, slots in state.tenant_slots.items():
-        if 0 < step.find_quota(tenant) < slots and tenant not in state.over_quota:
+        if 0 < step.find_quota(tenant) < slots and tenant not in state.evictor.over_quota:
             for group in _list_spared_groups(step):
                 can_go = (
                     group.spec.key.tenant == tenant and step.before.groups.get(group.id) is group

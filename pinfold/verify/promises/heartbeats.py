@@ -44,7 +44,9 @@ def check_heartbeat_renews_or_ends_lease(step: Step) -> None:
         return
     responses = step.list_sent(orders.HeartbeatSeen)
     require(len(responses) == 1, "ANSWER-1", "a heartbeat gets no response")
-    require(state.node_due[name] == step.now + step.config.node_lease_ms, "LEASE-2", "no renewal")
+    require(
+        state.leases.node_due[name] == step.now + step.config.node_lease_ms, "LEASE-2", "no renewal"
+    )
     require(name not in state.node_leases, "LEASE-2", "a restart would restore an old lease")
     on_heartbeat.check(evolve(step, answer=responses[0]))
 
@@ -55,7 +57,7 @@ def check_flush_request_evicts_once(step: Step) -> None:
     name = step.event.node
     if not _is_new_flush_request(step):
         earlier = get_link(step.before, name).evicted
-        is_same = step.answer.evicted == earlier == step.after.links[name].evicted
+        is_same = step.answer.evicted == earlier == step.after.membership.links[name].evicted
         require(is_same, "FLUSH-1", "a repeated request evicts again")
 
 
@@ -73,7 +75,7 @@ def check_flush_gets_its_space(step: Step) -> None:
     for copy in list_copies_at(step.before, step.event.node):
         group = get_group_of(step.before, copy)
         is_owner = copy.role is AUTHORITATIVE and not copy.absent
-        is_owner = is_owner and copy.node not in step.after.stranded
+        is_owner = is_owner and copy.node not in step.after.stuck_space.stranded
         if is_owner and group.state is LOCAL and not is_spared(step.after, group.id):
             require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
 
@@ -87,7 +89,7 @@ def check_flush_evicts_no_more_than_asked(step: Step) -> None:
     grant = SpaceGrant(*step.answer.evicted)
     largest = max([group.spec.slots for group in step.before.groups.values()], default=1)
     require(grant.slots < request.slots + largest, "FLUSH-1", "{} gets {}", request, grant)
-    if not (step.facts or step.before.deferred):  # these can remove copies too
+    if not (step.facts or step.before.admission.deferred):  # these can remove copies too
         slots = sum(copy.slots for copy in _list_evicted_copies(step))
         require(grant.slots == slots, "FLUSH-1", "{} evicts {} slots", grant, slots)
 
@@ -109,24 +111,27 @@ def check_new_capacity_starts_work(step: Step) -> None:
     """CAP-2, TIME-1: a change of capacity resumes eviction and drains. No news asks for no tick."""
     before, after = step.before, step.after
     name = step.event.node
-    has_closed_view = not set(before.viewed.get(name, ())) <= set(step.event.viewed)
+    has_closed_view = not set(before.stuck_space.viewed.get(name, ())) <= set(step.event.viewed)
     has_news = step.ready.persist or step.event.reads or has_closed_view
-    if name in before.stranded or name in after.stranded:
-        was_refusing = name in before.stranded and before.stranded[name].memory_slots >= 0
+    if name in before.stuck_space.stranded or name in after.stuck_space.stranded:
+        was_refusing = (
+            name in before.stuck_space.stranded
+            and before.stuck_space.stranded[name].memory_slots >= 0
+        )
         is_noticed = after.alarm_at <= step.now or was_refusing is (step.event.memory_slots >= 0)
         require(is_noticed, "CAP-2", "the change of the disk of {} starts no work", name)
     elif count_withheld_slots(before, name) != count_withheld_slots(after, name):
-        is_noticed = after.alarm_at <= step.now and not after.futile_visits
+        is_noticed = after.alarm_at <= step.now and not after.drains.futile_visits
         require(is_noticed, "CAP-2", "the new capacity of {} starts no work", name)
-    elif not (has_news or before.read_rates or before.deferred):
+    elif not (has_news or before.balancer.read_rates or before.admission.deferred):
         require(after.alarm_at == before.alarm_at, "TIME-1", "a plain heartbeat asks for a tick")
 
 
 @on_heartbeat()
 def check_running_scan_is_not_repeated(step: Step) -> None:
     """TIME-1: a store's next scan is put off exactly while its steward reports that one runs."""
-    for store, scan in step.before.scans.items():
-        due = step.after.scans[store].due
+    for store, scan in step.before.store_watch.scans.items():
+        due = step.after.store_watch.scans[store].due
         if store in step.event.listing and scan.node == step.event.node:
             pause_ms = max(step.config.scan_ms, step.config.node_lease_ms)
             require(due >= step.now + pause_ms, "TIME-1", "a running scan of {} times out", store)
@@ -137,11 +142,11 @@ def check_running_scan_is_not_repeated(step: Step) -> None:
 @on_heartbeat()
 def check_heartbeat_is_recorded(step: Step) -> None:
     """QUERY-2, CAP-2: the directory keeps what a node last reported about itself."""
-    link = step.after.links[step.event.node]
+    link = step.after.membership.links[step.event.node]
     names = "tiers", "stuck", "symptoms", "demands", "erased"
     wrong = list_differing_fields(link, step.event, names)
     require(not wrong, "QUERY-2", "a heartbeat's {} are ignored", wrong)
-    disk = step.after.stranded.get(step.event.node)
+    disk = step.after.stuck_space.stranded.get(step.event.node)
     memory_slots = -1 if disk is None else disk.memory_slots
     require(memory_slots == step.event.memory_slots, "CAP-2", "the state of a disk is ignored")
 
@@ -169,7 +174,7 @@ def check_progress_of_orders_is_timed(step: Step) -> None:
     """INV-1: the time until an order seems lost restarts only with progress, or with a repair."""
     heartbeat = step.event
     old = get_link(step.before, heartbeat.node)
-    link = step.after.links[heartbeat.node]
+    link = step.after.membership.links[heartbeat.node]
     seen = heartbeat.number if heartbeat.term == step.after.meta.term else 0
     require(link.seen == seen, "INV-1", "order {} counts as seen, not {}", link.seen, seen)
     if not _lacks_inventory(step):
@@ -179,7 +184,7 @@ def check_progress_of_orders_is_timed(step: Step) -> None:
 
 def _lacks_inventory(step: Step) -> bool:
     name = step.event.node
-    has_one = get_link(step.before, name).ready or name in step.before.comparing
+    has_one = get_link(step.before, name).ready or name in step.before.inventories.comparing
     return not has_one or step.event.term != step.after.meta.term
 
 
@@ -187,11 +192,11 @@ def _is_inventory_awaited(step: Step) -> bool:
     """Return whether a purge or a drain cannot end until a node lists its copies again."""
     state = step.after
     name = step.event.node
-    is_outdated = state.links[name].has_unknown_copies or (
+    is_outdated = state.membership.links[name].has_unknown_copies or (
         name in state.marks and is_awaited(state, name)
     )
     is_waiting = state.nodes[name].draining or any(not each.gone for each in state.purges.values())
-    return is_outdated and is_waiting and name not in state.comparing
+    return is_outdated and is_waiting and name not in state.inventories.comparing
 
 
 def _has_lost_order(step: Step) -> bool:
@@ -200,7 +205,7 @@ def _has_lost_order(step: Step) -> bool:
     old = get_link(step.before, heartbeat.node)
     # A node cannot be behind on the orders that answer its request for space.
     state = step.after if step.answer.evicted == old.evicted else step.before
-    is_behind = heartbeat.number < state.numbers.get(heartbeat.node, 0)
+    is_behind = heartbeat.number < state.membership.numbers.get(heartbeat.node, 0)
     is_late = old.seen == heartbeat.number and old.seen_at + step.config.repair_ms <= step.now
     return is_behind and is_late
 
@@ -208,10 +213,10 @@ def _has_lost_order(step: Step) -> bool:
 @on_heartbeat()
 def check_node_is_asked_to_erase(step: Step) -> None:
     """PURGE-2: a node is asked for the latest erasure, but only once all its copies are known."""
-    link = step.after.links[step.event.node]
+    link = step.after.membership.links[step.event.node]
     revision = 0
     if link.ready and not link.has_unknown_copies:
-        revision = max(step.after.erasures.values(), default=0)
+        revision = max(step.after.purger.erasures.values(), default=0)
     require(step.answer.erase == revision, "PURGE-2", "{} does not erase {}", step.answer, revision)
 
 
@@ -232,7 +237,11 @@ def check_stale_peers_lose_guards(step: Step) -> None:
 def check_node_is_warned_of_failing_stores(step: Step) -> None:
     """ORDER-1: a node learns which of its shared stores a live node cannot read."""
     state = step.after
-    symptoms = [symptom for name in state.node_due for symptom in state.links[name].symptoms]
+    symptoms = [
+        symptom
+        for name in state.leases.node_due
+        for symptom in state.membership.links[name].symptoms
+    ]
     failing = [symptom.subject for symptom in symptoms if symptom.unreadable]
     suspects = [store for store in state.nodes[step.event.node].stores if store in failing]
     require(
@@ -250,7 +259,11 @@ def check_reported_reads_are_uses(step: Step) -> None:
         group = state.groups[state.group_of[copy]]
         usage = get_usage(state, group.id)
         require(usage.used_at_ms == step.now, "TTL-1", "a read is no use")
-        require(step.event.node in state.read_rates or not times, "QUERY-2", "reads are no load")
+        require(
+            step.event.node in state.balancer.read_rates or not times,
+            "QUERY-2",
+            "reads are no load",
+        )
         has_copied_head = find_chain_group(state, group.spec.chunks[0]) != group.id
         added = usage.uses - get_usage(step.before, group.id).uses
         require(added >= (0 if has_copied_head else times), "QUERY-2", "reads are not counted")

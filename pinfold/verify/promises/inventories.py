@@ -59,17 +59,17 @@ def check_only_whole_inventory_counts(step: Step) -> None:
     if inventory.page:
         return
     parts = {}
-    earlier = before.partial_inventories.get(inventory.node)
+    earlier = before.inventories.partial_inventories.get(inventory.node)
     if earlier and earlier.snapshot > inventory.snapshot:
-        is_ignored = after.partial_inventories == before.partial_inventories
+        is_ignored = after.inventories.partial_inventories == before.inventories.partial_inventories
         require(is_ignored, "INV-1", "an old part counts")
         return
     if earlier and (earlier.snapshot, earlier.term) == (inventory.snapshot, inventory.term):
         parts = dict(earlier.parts)
     parts[inventory.part] = inventory.entries
-    is_partial = inventory.node in after.partial_inventories
+    is_partial = inventory.node in after.inventories.partial_inventories
     require(is_partial == (len(parts) < inventory.parts), "INV-1", "{} is miscounted", inventory)
-    if not is_partial and inventory.node not in after.comparing:
+    if not is_partial and inventory.node not in after.inventories.comparing:
         on_inventory.check(evolve(step, event=evolve(inventory, entries=sum(parts.values(), ()))))
 
 
@@ -154,7 +154,7 @@ def check_verified_copy_is_present(step: Step) -> None:
 def check_unlisted_copy_does_not_stay(step: Step) -> None:
     """INV-1: if the node had received every order, a copy that it lacks is dropped or freed."""
     inventory = step.event
-    last_order = step.before.numbers.get(inventory.node, 0)
+    last_order = step.before.membership.numbers.get(inventory.node, 0)
     if inventory.term == step.after.meta.term and inventory.number >= last_order:
         freed = step.list_ordered_copies(orders.Free)
         for _, new, entry, _ in _iter_comparisons(step):
@@ -169,13 +169,19 @@ def check_unrecorded_copy_is_freed(step: Step) -> None:
     name = step.event.node
     if is_awaited(before, name) and is_awaited(after, name):
         return
-    known = {*before.group_of, *after.group_of, *before.freed_during_inventory.get(name, ())}
+    known = {
+        *before.group_of,
+        *after.group_of,
+        *before.inventories.freed_during_inventory.get(name, ()),
+    }
     freed = step.list_ordered_copies(orders.Free)
     for entry in step.event.entries:
         if entry.copy not in known and not entry.copy.shard:
             needs_order = entry.condition is not Condition.FREEING
             require((entry.copy in freed) == needs_order, "CAP-1", "{} is mishandled", entry)
-            require(after.links[name].has_unknown_copies, "CAP-1", "{} is not noted", entry)
+            require(
+                after.membership.links[name].has_unknown_copies, "CAP-1", "{} is not noted", entry
+            )
 
 
 @on_inventory()
@@ -183,4 +189,8 @@ def check_inventory_makes_node_ready(step: Step) -> None:
     """LIVE-1: after an inventory of this term, a node can get new copies."""
     name = step.event.node
     if step.event.term == step.after.meta.term and not is_awaited(step.before, name):
-        require(step.after.links[name].ready, "LIVE-1", "an inventory leaves its node unready")
+        require(
+            step.after.membership.links[name].ready,
+            "LIVE-1",
+            "an inventory leaves its node unready",
+        )

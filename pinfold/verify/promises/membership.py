@@ -85,7 +85,9 @@ def check_stale_node_is_told(step: Step) -> None:
 def check_malformed_message_is_ignored(step: Step) -> None:
     """REFUSE-2: a node's message with a name or a count out of range has no effect."""
     if _is_malformed(step):
-        is_ignored = not step.ready.send and step.before.links == step.after.links
+        is_ignored = (
+            not step.ready.send and step.before.membership.links == step.after.membership.links
+        )
         require(is_ignored, "REFUSE-2", "{} is accepted", step.event)
 
 
@@ -95,7 +97,11 @@ def check_only_drained_node_retires(step: Step) -> None:
     before = step.before
     for node in _list_failed_nodes(step):
         link = get_link(before, node.name)
-        is_known = link.ready and not link.has_unknown_copies and node.name not in before.comparing
+        is_known = (
+            link.ready
+            and not link.has_unknown_copies
+            and node.name not in before.inventories.comparing
+        )
         # The facts in a last heartbeat apply first.
         copies_at = step.after.copies_at if step.facts else before.copies_at
         is_drained = node.draining and is_known and node.name not in copies_at
@@ -110,7 +116,12 @@ def check_failed_node_stops_spilling(step: Step) -> None:
     """MOVE-1: a node's failure aborts its spills, and it takes no part in new moves."""
     state = step.after
     for node in _list_failed_nodes(step):
-        require(not state.links[node.name].ready, "MOVE-1", "{} is dead, but ready", node.name)
+        require(
+            not state.membership.links[node.name].ready,
+            "MOVE-1",
+            "{} is dead, but ready",
+            node.name,
+        )
         for group in state.moves.get(node.name, ()):
             is_spilling = any(copy.store and copy.role is INCOMING for copy in state.copies[group])
             require(not is_spilling, "MOVE-1", "{} is dead, but spills", node.name)
@@ -130,7 +141,7 @@ def check_dead_nodes_copies_are_absent(step: Step) -> None:
     """COPY-2: once a node's failure is processed, each copy that it keeps is shown as absent."""
     state = step.after
     for name, node in state.nodes.items():
-        if not node.alive and name not in state.expiring_nodes:
+        if not node.alive and name not in state.membership.expiring_nodes:
             for key in state.copies_at.get(name, ()):
                 copy = find_copy(state, key)
                 require(copy and copy.absent, "COPY-2", "{} is dead, but has copies", name)
@@ -144,7 +155,7 @@ def check_registration_gets_its_response(step: Step) -> None:
     expected: list[object]
     if request.cluster != step.before.cluster:
         expected = [_make_other_cluster(step)]
-    elif request.node in step.before.expiring_nodes or (old and old.boot == FORGOTTEN):
+    elif request.node in step.before.membership.expiring_nodes or (old and old.boot == FORGOTTEN):
         expected = []  # the node retries while its old copies are processed
     elif old and _is_name_taken(old, request):
         expected = [_make_name_taken(step, old)]
@@ -178,7 +189,7 @@ def _make_name_taken(step: Step, old: Node) -> orders.NameTaken:
     notice = orders.NameTaken(*_make_header(step), old.incarnation)
     if not old.alive:
         return notice
-    due = step.before.node_due[old.name]
+    due = step.before.leases.node_due[old.name]
     lease_ms = step.config.node_lease_ms
     left_ms = max(0, due - step.now)
     return evolve(
@@ -215,8 +226,12 @@ def check_registration_is_recorded(step: Step) -> None:
         )
         old = step.before.nodes.get(node.name)
         if not (old and old.alive):
-            require(state.links[node.name].tiers == step.event.tiers, "ORDER-1", "old tiers count")
-            require(not state.numbers.get(node.name), "ORDER-1", "old orders count")
+            require(
+                state.membership.links[node.name].tiers == step.event.tiers,
+                "ORDER-1",
+                "old tiers count",
+            )
+            require(not state.membership.numbers.get(node.name), "ORDER-1", "old orders count")
 
 
 @on_node_message(reports.Register)
@@ -224,7 +239,12 @@ def check_smaller_node_is_noticed(step: Step) -> None:
     """CAP-2: a node is marked for eviction exactly if it returns too small for its copies."""
     if node := _find_registered_node(step):
         is_over = step.after.used.get(node.name, 0) > node.capacity
-        require(is_over == (node.name in step.after.shrunk), "CAP-2", "{} is not shrunk", node.name)
+        require(
+            is_over == (node.name in step.after.membership.shrunk),
+            "CAP-2",
+            "{} is not shrunk",
+            node.name,
+        )
 
 
 @on_node_message(reports.Register)
@@ -232,9 +252,11 @@ def check_registration_restarts_timers(step: Step) -> None:
     """LEASE-2, PURGE-1: a registration starts a lease, and ends its node's outage."""
     if node := _find_registered_node(step):
         due = step.now + step.config.node_lease_ms
-        require(step.after.node_due[node.name] == due, "LEASE-2", "no new lease")
+        require(step.after.leases.node_due[node.name] == due, "LEASE-2", "no new lease")
         require(
-            node.name not in step.after.idle, "PURGE-1", "an old outage counts toward forgetting"
+            node.name not in step.after.membership.idle,
+            "PURGE-1",
+            "an old outage counts toward forgetting",
         )
 
 

@@ -53,7 +53,7 @@ def check_messages_have_current_term(step: Step) -> None:
 @on_protocol()
 def check_orders_are_numbered(step: Step) -> None:
     """FENCE-1: orders go to a node's current incarnation, and are numbered without a gap."""
-    numbers = dict(step.before.numbers)
+    numbers = dict(step.before.membership.numbers)
     for node, order in _iter_orders(step):
         require(node, "FENCE-1", "{} goes to no current incarnation", order)
         require(order.number == numbers.get(node, 0) + 1, "FENCE-1", "{} is misnumbered", order)
@@ -130,7 +130,7 @@ def check_healthy_node_scans(step: Step) -> None:
             continue
         able = [name for name in state.nodes if _can_scan(state, name, order.body.store)]
         if state.runs_of and step.before.runs_of:
-            able = [name for name in able if state.links[name].run_slots] or able
+            able = [name for name in able if state.membership.links[name].run_slots] or able
         require(steward in able or not able, "ORDER-1", "{} scans instead of {}", steward, able)
 
 

@@ -30,17 +30,14 @@ from pinfold.verify.promises.runs import widen_step
 from pinfold.verify.promises.step import Step, on_query, on_response, on_step
 from pinfold.verify.reference.view import View, is_selected
 
-SOFT_STATE = (
-    "waiters",
-    "access",
-    "pressure",
-    "quota_pressure",
-    "paced",
-    "tickets",
-    "sought",
-    "prepaid",
-    "readers",
-)
+SOFT_STATE = {
+    "waits": ("waiters",),
+    "usage": ("access",),
+    "evictor": ("pressure", "quota_pressure"),
+    "pacer": ("paced", "tickets", "prepaid"),
+    "store_watch": ("sought",),
+    "balancer": ("readers",),
+}
 
 
 def check_view(step: Step, view: View) -> None:
@@ -63,13 +60,19 @@ def check_query_changes_no_record(step: Step) -> None:
 @on_step(commands.Explain)
 def check_dry_run_has_no_effect(step: Step) -> None:
     """QUERY-1: a dry run changes no waiter, access time, request for space or rate limit."""
-    changed = list_differing_fields(step.before, step.after, SOFT_STATE)
+    changed = [
+        name
+        for part, names in SOFT_STATE.items()
+        for name in list_differing_fields(
+            getattr(step.before, part), getattr(step.after, part), names
+        )
+    ]
     require(not changed, "QUERY-1", "a dry run changed {}", changed)
 
 
 def check_unreachable_chunks_are_counted(state: DirectoryState, view: View) -> None:
     """CHAIN-1: the status counts the chunks behind a gap. Those behind a cycle may count too."""
-    if state.chain_checks:  # the count is still being updated
+    if state.chains.chain_checks:  # the count is still being updated
         return
     live = {key: group.spec for key, group in state.groups.items() if is_live(group)}
     behind_gap = 0
@@ -266,7 +269,9 @@ def check_status_totals(step: Step) -> None:
         step.answer,
         groups=len(state.groups),
         runs=sum(bool(group.spec.members) for group in state.groups.values()),
-        unreachable_chunks=sum(len(state.groups[key].spec.chunks) for key in state.unreachable),
+        unreachable_chunks=sum(
+            len(state.groups[key].spec.chunks) for key in state.chains.unreachable
+        ),
         clock_ms=step.now,
         store_id=state.meta.store_id,
         limits=tuple([state.tenants[name] for name in tenants]),
@@ -299,8 +304,8 @@ def check_status_explains_purges(step: Step) -> None:
 
 
 def _list_erasing_nodes(state: DirectoryState) -> list[NodeName]:
-    revision = max(state.erasures.values(), default=0)
-    return [name for name, link in state.links.items() if 0 <= link.erased < revision]
+    revision = max(state.purger.erasures.values(), default=0)
+    return [name for name, link in state.membership.links.items() if 0 <= link.erased < revision]
 
 
 @on_query(answers.Explained)

@@ -68,7 +68,9 @@ def is_held(state: DirectoryState, group: GroupId) -> bool:
 
 
 def is_viewed(state: DirectoryState, group: GroupId) -> bool:
-    return any(copy.id in state.viewed.get(copy.node, ()) for copy in state.copies[group])
+    return any(
+        copy.id in state.stuck_space.viewed.get(copy.node, ()) for copy in state.copies[group]
+    )
 
 
 def is_spared(state: DirectoryState, group: GroupId) -> bool:
@@ -106,11 +108,11 @@ def get_tier(state: DirectoryState, copy: Copy) -> Tier:
 
 
 def get_usage(state: DirectoryState, group: GroupId) -> AccessStats:
-    return state.access.get(group, NEVER_USED)
+    return state.usage.access.get(group, NEVER_USED)
 
 
 def get_link(state: DirectoryState, node: NodeName) -> NodeLink:
-    return state.links.get(node, _NO_LINK)
+    return state.membership.links.get(node, _NO_LINK)
 
 
 def list_copies_at(state: DirectoryState, location: NodeName) -> list[Copy]:
@@ -125,7 +127,7 @@ def count_withheld_slots(state: DirectoryState, name: NodeName) -> int:
     """Return the slots that a node has reported as unusable, or that its disk cannot fill."""
     fills = get_link(state, name).tiers
     reported = sum(fill.quarantined + fill.short + fill.overhead for fill in fills)
-    disk = state.stranded.get(name)
+    disk = state.stuck_space.stranded.get(name)
     if disk is None or disk.after is not None:
         return reported
     usable = disk.memory_slots + count_stranded_slots(state, name)
@@ -135,7 +137,7 @@ def count_withheld_slots(state: DirectoryState, name: NodeName) -> int:
 def is_stranded(state: DirectoryState, copy: Copy) -> bool:
     """Return whether a copy is on a disk that refuses writes, or did so until just now."""
     is_on_disk = copy.role is not INCOMING and get_tier(state, copy) is Tier.SSD
-    return is_on_disk and copy.node in state.stranded
+    return is_on_disk and copy.node in state.stuck_space.stranded
 
 
 def count_stranded_slots(state: DirectoryState, name: NodeName) -> int:

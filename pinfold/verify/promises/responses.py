@@ -104,9 +104,11 @@ def check_request_renews_lease(step: Step) -> None:
     if type(step.answer) in (answers.SessionOpened, answers.KeptAlive):
         session = step.answer.session
     # A command that has waited for space renewed the lease when it arrived.
-    if session and not step.before.deferred:
+    if session and not step.before.admission.deferred:
         due = step.now + step.after.sessions[session].lease_ms
-        require(step.after.session_due[session] == due, "LEASE-2", "a request renews no lease")
+        require(
+            step.after.leases.session_due[session] == due, "LEASE-2", "a request renews no lease"
+        )
 
 
 @on_response(answers.Created, answers.Referred, *WITH_ROUTES)
@@ -126,7 +128,9 @@ def check_use_is_recorded(step: Step) -> None:
                 "a use is not recorded",
             )
     elif groups:
-        require(step.after.access == step.before.access, "TTL-1", "a lookup counts as a use")
+        require(
+            step.after.usage.access == step.before.usage.access, "TTL-1", "a lookup counts as a use"
+        )
 
 
 @on_response(*WITH_ROUTES)
@@ -219,15 +223,15 @@ def _get_near_node(step: Step) -> str:
 
 def _is_calm(state: DirectoryState, route: answers.Route) -> bool:
     """Return whether neither read load nor a node's fault can have steered a route."""
-    is_hot = any(route.group in node.rates for node in state.read_rates.values())
-    return not is_hot and not any(link.symptoms for link in state.links.values())
+    is_hot = any(route.group in node.rates for node in state.balancer.read_rates.values())
+    return not is_hot and not any(link.symptoms for link in state.membership.links.values())
 
 
 @on_response()
 def check_load_goes_to_callers_node(step: Step) -> None:
     """ROUTE-2: a load from a shared store is queued for the caller's node, if that is known."""
-    for key, queue in step.after.prefetches.items():
-        if queue.keys() - step.before.prefetches.get(key, {}).keys():
+    for key, queue in step.after.loader.prefetches.items():
+        if queue.keys() - step.before.loader.prefetches.get(key, {}).keys():
             _, node = key
             near = _get_near_node(step)
             expected = near if near in step.after.nodes else ""
@@ -281,9 +285,13 @@ def check_demand_for_lost_store_is_noted(step: Step) -> None:
     group = step.event.group
     if step.refusal and step.refusal.reason == "Unreadable":
         places = {copy.node for copy in list_readable(state, group)}
-        is_cut_off = places and places <= state.unreachable_stores.keys()
+        is_cut_off = places and places <= state.store_watch.unreachable_stores.keys()
         if is_cut_off and state.groups[group].state is REMOTE:
-            require(group in state.sought, "REPL-2", "a demand for a lost store is not noted")
+            require(
+                group in state.store_watch.sought,
+                "REPL-2",
+                "a demand for a lost store is not noted",
+            )
 
 
 @on_response(answers.PurgeAccepted)
@@ -299,16 +307,18 @@ def check_put_keeps_write_rate(step: Step) -> None:
     spec = step.event.spec
     tenant = spec.key.tenant
     require(
-        (tenant, step.answer.group) not in step.after.tickets, "LIMIT-1", "a put keeps its turn"
+        (tenant, step.answer.group) not in step.after.pacer.tickets,
+        "LIMIT-1",
+        "a put keeps its turn",
     )
     rate = step.find_write_rate(tenant)
     if not rate:
         return
     # A put that was told to wait has a ticket, and was charged then.
-    turn_ms = step.before.tickets.get((tenant, spec.group))
+    turn_ms = step.before.pacer.tickets.get((tenant, spec.group))
     if turn_ms is None:
-        turn_ms = max(step.before.paced.get(tenant, 0) // NS_PER_MS, step.now - BURST_MS)
-        next_ms = step.after.paced.get(tenant, 0) // NS_PER_MS
+        turn_ms = max(step.before.pacer.paced.get(tenant, 0) // NS_PER_MS, step.now - BURST_MS)
+        next_ms = step.after.pacer.paced.get(tenant, 0) // NS_PER_MS
         cost_ms = spec.size_bytes * 1000 // rate
         require(next_ms >= turn_ms + cost_ms, "LIMIT-1", "a put is not charged")
     require(turn_ms <= step.now, "LIMIT-1", "a put starts before its turn")

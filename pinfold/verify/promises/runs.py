@@ -45,7 +45,7 @@ def check_run_is_split_at_limit(step: Step) -> None:
     state = step.before
     in_service = [name for name in state.nodes if is_in_service(state, name)]
     # The directory may or may not avoid a node that reports a fault.
-    healthy = [name for name in in_service if not state.links[name].symptoms]
+    healthy = [name for name in in_service if not state.membership.links[name].symptoms]
     choices = [in_service, healthy] + [[*healthy, name] for name in in_service]
     fitting = {_count_fitting_chunks(step, nodes) for nodes in choices}
     require(length in fitting, "RUN-3", "{} chunks fit a run, not {}", fitting, length)
@@ -58,7 +58,9 @@ def _count_fitting_chunks(step: Step, nodes: list[NodeName]) -> int:
         return 0
     if put.node in nodes and put.copies < 2:
         nodes = [put.node]
-    limits: list[int] = [put.spec.slots] + [state.links[name].run_slots for name in nodes]
+    limits: list[int] = [put.spec.slots] + [
+        state.membership.links[name].run_slots for name in nodes
+    ]
     if quota := step.find_quota(put.spec.key.tenant):
         limits.append(quota * step.config.high // (1000 * max(QUOTA_DIVISOR, put.copies)))
     if rate := step.find_write_rate(put.spec.key.tenant):

@@ -169,7 +169,9 @@ class Step:
         """Return the specs of the puts that this step brings, and of those that wait for space."""
         if self.whole:  # the work between two commands may evict for any of them
             return self.whole.list_puts()
-        waiting = [command for each in self.before.deferred.values() for command in each.commands]
+        waiting = [
+            command for each in self.before.admission.deferred.values() for command in each.commands
+        ]
         bodies = [getattr(each, "body", each) for each in (self.event, *waiting)]
         items = [item for body in bodies for item in getattr(body, "items", [body])]
         return [item.spec for item in items if type(item) is commands.Create]

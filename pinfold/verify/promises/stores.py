@@ -55,16 +55,18 @@ def check_only_whole_current_listing_counts(step: Step) -> None:
     if list(map(type, step.facts)) != [reports.StoreScanned]:
         return
     (fact,) = step.facts
-    scan = before.scans.get(fact.store)
+    scan = before.store_watch.scans.get(fact.store)
     stamp = fact.term, step.event.node, fact.number
     if not scan or stamp != (after.meta.term, scan.node, scan.number):
         require(
-            before.scans == after.scans and not step.ready.persist, "INV-1", "an old listing counts"
+            before.store_watch.scans == after.store_watch.scans and not step.ready.persist,
+            "INV-1",
+            "an old listing counts",
         )
         return
     parts = {each.part: each.objects for each in (*scan.received_parts, fact)}
     if len(parts) < fact.parts:
-        kept = {each.part for each in after.scans[fact.store].received_parts}
+        kept = {each.part for each in after.store_watch.scans[fact.store].received_parts}
         require(kept == set(parts), "INV-1", "a part of a listing is dropped")
         require(
             not step.list_sent(orders.Order), "INV-1", "a part of a listing counts as the whole"
@@ -96,11 +98,11 @@ def check_only_clean_listing_ends_purge(step: Step, page: Page) -> None:
     """PURGE-2: a store counts as clean exactly after a whole listing without an unknown object."""
     was_clean = page.earlier is None or page.earlier.is_clean
     is_clean = was_clean and not page.list_unknown(step.before)
-    expected = dict(step.before.clean_scans)
+    expected = dict(step.before.store_watch.clean_scans)
     if is_clean and page.is_last:
         expected[page.store] = page.start.revision
-    require(step.after.clean_scans == expected, "PURGE-2", "{} is noted wrongly", page)
-    if progress := step.after.scans[page.store].listing:
+    require(step.after.store_watch.clean_scans == expected, "PURGE-2", "{} is noted wrongly", page)
+    if progress := step.after.store_watch.scans[page.store].listing:
         require(progress.is_clean == is_clean, "PURGE-2", "{} is noted wrongly", page)
 
 
@@ -114,8 +116,8 @@ def check_listing_continues(step: Step, page: Page) -> None:
         is_urgent = False
     else:
         number += 1
-        is_urgent = is_awaited(step.before, page.store) or bool(step.before.purge_passes)
-    progress = step.after.scans[page.store].listing
+        is_urgent = is_awaited(step.before, page.store) or bool(step.before.purger.purge_passes)
+    progress = step.after.store_watch.scans[page.store].listing
     require((progress.page if progress else 1) == number, "INV-1", "page {} is not next", number)
     ordered = [scan.page for scan in step.list_orders(orders.Scan)]
     require(ordered == ([number] if is_urgent else []), "INV-1", "pages {} are ordered", ordered)
@@ -178,7 +180,7 @@ def check_object_is_lost_only_with_cause(step: Step) -> None:
         # A load that began before the group's last decision may have read another object.
         is_lost = group.epoch <= load.target.id.revision
     elif load.failure is Reason.FAILED:
-        outage_ms = step.now - state.unreadable_stores.get(load.source.node, step.now)
+        outage_ms = step.now - state.store_watch.unreadable_stores.get(load.source.node, step.now)
         has_hold = load.source.id in state.pinned or group.id in state.referred
         is_lost = outage_ms >= step.config.unreadable_limit_ms and not has_hold
     else:
@@ -194,10 +196,15 @@ def check_outage_of_store_is_timed(step: Step) -> None:
     if transfer is None:
         return
     source, target, failure = transfer
-    outages = dict(step.before.unreadable_stores)
+    outages = dict(step.before.store_watch.unreadable_stores)
     if failure is None:
         outages.pop(source.node, None)
         outages.pop(target.node, None)
     elif failure is Reason.FAILED and source.store:
         outages.setdefault(source.node, step.now)
-    require(step.after.unreadable_stores == outages, "REPL-2", "the outages are not {}", outages)
+    require(
+        step.after.store_watch.unreadable_stores == outages,
+        "REPL-2",
+        "the outages are not {}",
+        outages,
+    )

@@ -63,16 +63,16 @@ def check_query_is_answered_or_waits(step: Step) -> None:
     query = step.event
     if find_own_answer(step) is None:
         key = query.client, query.token
-        require(key in step.after.waiters, "ANSWER-1", "a query gets no response")
+        require(key in step.after.waits.waiters, "ANSWER-1", "a query gets no response")
         due = step.now + min(getattr(query, "timeout_ms", 0), step.config.wait_ms_max)
-        require(step.now < step.after.waiters[key].due == due, "WAIT-1", "a wrong timeout")
+        require(step.now < step.after.waits.waiters[key].due == due, "WAIT-1", "a wrong timeout")
 
 
 @on_step(commands.Await)
 def check_waiter_limit(step: Step) -> None:
     """LIMIT-1: new waits are refused exactly at `waiters_max`, and waits for loads earlier."""
     query = step.event
-    waiters = step.before.waiters
+    waiters = step.before.waits.waiters
     refusal = getattr(find_own_answer(step), "refusal", None)
     limit = step.config.waiters_max * (LOAD_SHARE if query.want == "loaded" else 1)
     if len(waiters) >= limit and (query.client, query.token) not in waiters:
@@ -84,11 +84,11 @@ def check_waiter_limit(step: Step) -> None:
 @on_step()
 def check_wait_gets_one_response(step: Step) -> None:
     """ANSWER-1: a wait gets a response exactly when it ends."""
-    if not step.before.waiters:
+    if not step.before.waits.waiters:
         return
     answered = _map_answers(step)
-    for key in step.before.waiters:
-        if key in step.after.waiters:
+    for key in step.before.waits.waiters:
+        if key in step.after.waits.waiters:
             require(key not in answered, "ANSWER-1", "a wait continues after its response")
         else:
             require(key in answered, "ANSWER-1", "a wait ends without a response")
@@ -97,7 +97,7 @@ def check_wait_gets_one_response(step: Step) -> None:
 @on_step()
 def check_fulfilled_wait_ends(step: Step) -> None:
     """WAIT-1: no wait continues once its outcome is decided."""
-    for waiter in step.after.waiters.values():
+    for waiter in step.after.waits.waiters.values():
         require(not _find_outcome(step.after, waiter), "WAIT-1", "{} is not reported", waiter.want)
 
 
@@ -134,7 +134,11 @@ def check_relay_is_notified(step: Step) -> None:
         wrong = list_differing_fields(notice, group, ("spec", "manifest"))
         sources = [(copy.id, copy.node) for copy in _list_sources(state, query)]
         require(not wrong and (notice.copy, notice.store) in sources, "WAIT-1", "{}", notice)
-        able = [state.nodes[name].address for name, link in state.links.items() if link.can_relay]
+        able = [
+            state.nodes[name].address
+            for name, link in state.membership.links.items()
+            if link.can_relay
+        ]
         require(send.target in able, "WAIT-1", "{} cannot relay", send.target)
 
 
@@ -144,7 +148,7 @@ def check_load_is_attempted(step: Step) -> None:
     state = step.after
     if step.event.want == "loaded" and step.answer.outcome == "failed" and state.nodes:
         is_healthy = all(
-            node.alive and node.stores and not state.links[name].symptoms
+            node.alive and node.stores and not state.membership.links[name].symptoms
             for name, node in state.nodes.items()
         )
         can_load = is_healthy and _list_sources(state, step.event)
@@ -175,11 +179,11 @@ def check_put_will_be_notified(step: Step) -> None:
     put = step.event
     state = step.after
     # The put may find the table full, and then end other waits by aborting a write.
-    waiters = max(len(step.before.waiters), len(state.waiters))
+    waiters = max(len(step.before.waits.waiters), len(state.waits.waiters))
     if not put.promise or waiters >= step.config.waiters_max:
         return
     key = state.sessions[step.session].client, put.promise
-    waiter = state.waiters.get(key)
+    waiter = state.waits.waiters.get(key)
     is_waiting = waiter and (waiter.group, waiter.copy) == (step.answer.group, step.answer.copy)
     require(is_waiting or key in _map_answers(step), "WAIT-1", "a put will not be notified")
     if waiter:
@@ -199,14 +203,16 @@ def _iter_ended_waits(step: Step) -> Iterator[EndedWait]:
             group = _find_group(step.after, query)
             is_foreign = group is not None and step.is_foreign(group.id)
             yield EndedWait(query, answer, query.timeout_ms <= 0, is_foreign)
-        elif waiter := step.before.waiters.get(key):
+        elif waiter := step.before.waits.waiters.get(key):
             yield EndedWait(waiter, answer, waiter.due <= step.now, is_foreign=False)
 
 
 def _is_overtaken(step: Step, wait: EndedWait) -> bool:
     """Return whether a wait expired before commands that the same tick has resumed."""
     return (
-        wait.is_due and bool(step.before.deferred) and step.before.progress != step.after.progress
+        wait.is_due
+        and bool(step.before.admission.deferred)
+        and step.before.progress != step.after.progress
     )
 
 

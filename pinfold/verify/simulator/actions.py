@@ -132,7 +132,10 @@ def create_hot_spot(run: Run, client: int, group: int, flag: int) -> None:
     for _ in range(20):
         _submit_call(run, client, GetGroup(SPECS[group].group))
         run.world.advance(30)
-    if run.world.directory is not None and SPECS[group].group in run.world.directory.state.hot:
+    if (
+        run.world.directory is not None
+        and SPECS[group].group in run.world.directory.state.balancer.hot
+    ):
         run.count("hot spots replicated")
 
 

@@ -115,7 +115,7 @@ class DirectoryWalk(Walker):
     def _tick(self) -> None:
         """Let some time pass, often exactly until a waiting put or a timer is due."""
         state = self.state
-        due = next((each.due for each in state.deferred.values()), state.alarm_at)
+        due = next((each.due for each in state.admission.deferred.values()), state.alarm_at)
         until_due_ms = max(0, due - state.meta.clock_ms)
         short_ms = self.rng.pick((0, 1, 50, 100, min(until_due_ms, 300)))
         self.now += self.rng.mostly(short_ms, 300, 900)

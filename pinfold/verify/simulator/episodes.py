@@ -91,7 +91,7 @@ def _pass_time(walk: Walker, duration_ms: int) -> None:
 
 
 def _answer_scan(walk: Walker, missing: GroupId | None = None) -> None:
-    if (scan := walk.state.scans.get(STORE)) and scan.node:
+    if (scan := walk.state.store_watch.scans.get(STORE)) and scan.node:
         objects = tuple([copy.id for group, copy in walk.list_copies(STORE) if group.id != missing])
         walk.report(
             scan.node, reports.StoreScanned(STORE, walk.state.meta.term, scan.number, objects)
@@ -339,10 +339,10 @@ def reach_limits(walk: Walker) -> None:
     group = _pick_readable(walk)
     if config.waiters_max > FEW_WAITERS:
         return
-    free_places = config.waiters_max - len(walk.state.waiters)
+    free_places = config.waiters_max - len(walk.state.waits.waiters)
     for _ in range(free_places + 1):
         # Waits for loads are refused shortly before the limit.
-        if len(walk.state.waiters) + 2 >= config.waiters_max:
+        if len(walk.state.waits.waiters) + 2 >= config.waiters_max:
             walk.step(commands.Await(PROBE, walk.token, "loaded", group))
         walk.step(commands.Await(PROBE, walk.token, "gone", group, timeout_ms=1))
 

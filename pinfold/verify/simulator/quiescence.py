@@ -48,7 +48,9 @@ def quiesce_and_check(run: Run) -> None:
     check_service(run)
     close_sessions(run)
     advance_until(run, "nothing is left over", _list_cleanup_blockers)
-    advance_until(run, "purges end", lambda run: list(run.directory_state.purge_passes), "PURGE-1")
+    advance_until(
+        run, "purges end", lambda run: list(run.directory_state.purger.purge_passes), "PURGE-1"
+    )
     _check_no_copy_survives_purges(run)
     _check_metadata_store_matches_directory(run)
     _check_tiers_match_node_records(run)
@@ -78,7 +80,7 @@ def _list_unfinished_work(run: Run) -> list[str]:
                 "LIVE-1", f"{node.boot} was fenced although no other node has its name"
             )
         record = directory.nodes.get(node.config.name)
-        link = directory.links.get(node.config.name)
+        link = directory.membership.links.get(node.config.name)
         if record is None or record.boot != node.boot or link is None or not link.ready:
             blockers.append(f"{node.boot} is not ready")
         if node.state.jobs or node.state.ops:
@@ -110,7 +112,7 @@ def _list_cleanup_blockers(run: Run) -> list[str]:
         for finding in audit_cluster(directory, nodes, run.world.config)
     ]
     blockers += [f"session {session} has not ended" for session in directory.sessions]
-    blockers += [f"{waiter} waits" for waiter in directory.waiters]
+    blockers += [f"{waiter} waits" for waiter in directory.waits.waiters]
     blockers += [f"group {key.hex()[:6]} is queued for work" for key in directory.unsettled]
     blockers += [f"a copy's timer is due at {due}" for due in directory.timed]
     blockers += [
@@ -136,7 +138,7 @@ def _compare_slot_usage(directory: DirectoryState, node: Any) -> list[str]:
     used = sum(slots.used for slots in node.state.slots.values())
     quarantined = sum(slots.quarantined for slots in node.state.slots.values())
     name = node.config.name
-    link = directory.links[name]
+    link = directory.membership.links[name]
     reported = sum(fill.quarantined for fill in link.tiers)
     counted = directory.used.get(name, 0)
     if used != counted + quarantined or reported != quarantined:

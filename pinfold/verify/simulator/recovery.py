@@ -89,7 +89,7 @@ def roll_back_metadata(world: World, backup: SimStore, model: Reference, duratio
     for _ in range(duration_ms // 20):
         world.advance(20)
         for node in [process.machine for process in world.nodes()]:
-            link = state.links.get(name := node.config.name)
+            link = state.membership.links.get(name := node.config.name)
             if link and link.ready and state.nodes[name].boot == node.boot and not state.halted:
                 if any(copy.revision in newer for copy in node.state.copies):
                     raise make_violation("DUR-1", f"a rolled-back directory has accepted {name}")

@@ -162,7 +162,7 @@ class RecoveryDrill(Walker):
         last_revision = self.state.meta.revision
         self._restore(adopt=adopt)
         self._check_old_history_is_fenced(last_revision)
-        while self.state.expiring_nodes and len(self.taken) < STEPS_MAX:
+        while self.state.membership.expiring_nodes and len(self.taken) < STEPS_MAX:
             self.step(Tick())
         nodes = [self._register(name) for name in NODES]
         self.now += self.config.repair_ms
@@ -229,9 +229,9 @@ class RecoveryDrill(Walker):
         """CAP-1: once its files are compared, a location is ready and has only recorded copies."""
         state = self.state
         for name, files in self.files.items():
-            if name in state.comparing:
+            if name in state.inventories.comparing:
                 continue
-            is_ready = name == STORE or state.links[name].ready
+            is_ready = name == STORE or state.membership.links[name].ready
             require(is_ready and not is_awaited(state, name), "CAP-1", f"{name} is not reconciled")
             for key in files:
                 require(key in state.group_of, "CAP-1", f"{name} keeps {key} without a record")

@@ -101,7 +101,9 @@ def _check_gets(run: Run, location: str, timeout_ms: int, forbidden: str = "") -
 def _check_dead_node(run: Run) -> None:
     """Check that reads do not wait for a dead node, and purges not for a drained one (PURGE-1)."""
     name = NodeName(run.world.shape.node_names[-1])
-    advance_until(run, "purges end", lambda _: list(run.directory_state.purge_passes), "PURGE-1")
+    advance_until(
+        run, "purges end", lambda _: list(run.directory_state.purger.purge_passes), "PURGE-1"
+    )
     run.world.crash_node(f"node/{name}")
     run.world.advance(1_500)
     _check_gets(run, name, 1_000, "DeadlineReached")
@@ -109,7 +111,7 @@ def _check_dead_node(run: Run) -> None:
 
     def drain_and_list_purges(run: Run) -> list[str]:
         submit(run, Do(commands.Drain(name)))  # in-memory metadata may forget a drain
-        return list(run.directory_state.purge_passes)
+        return list(run.directory_state.purger.purge_passes)
 
     advance_until(run, "purges end", drain_and_list_purges, "PURGE-1")
     run.world.revive_node(name)

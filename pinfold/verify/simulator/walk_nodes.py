@@ -32,7 +32,7 @@ class RandomNodes:
     def _draw_order_number(self, name: NodeName) -> int:
         """Return the last order that a node has received. Sometimes it has missed one."""
         missed: int = self._rng.mostly(0, 1)
-        return max(0, self._walk.state.numbers.get(name, 0) - missed)
+        return max(0, self._walk.state.membership.numbers.get(name, 0) - missed)
 
     # Reports.
 
@@ -71,7 +71,7 @@ class RandomNodes:
         """Answer a scan with one page of the shared store, which has up to two."""
         walk = self._walk
         rng = self._rng
-        scan = walk.state.scans.get(STORE)
+        scan = walk.state.store_watch.scans.get(STORE)
         if not scan or scan.node not in walk.state.nodes:
             return
         node = walk.state.nodes[scan.node]
@@ -239,7 +239,7 @@ class RandomNodes:
             messages.reverse()
         for message in messages:
             walk.step(message)
-            if node.name in walk.state.partial_inventories and rng.one_in(3):
+            if node.name in walk.state.inventories.partial_inventories and rng.one_in(3):
                 same_or_older = rng.pick((snapshot, snapshot - 1))
                 walk.step(evolve(message, snapshot=same_or_older, parts=2, run_slots=0))
 

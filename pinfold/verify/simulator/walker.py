@@ -109,7 +109,11 @@ class Walker:
         state = self.state
         if session not in state.sessions:
             return None
-        waiting = state.deferred[session].commands if session in state.deferred else ()
+        waiting = (
+            state.admission.deferred[session].commands
+            if session in state.admission.deferred
+            else ()
+        )
         applied, _ = state.progress[session]
         low = max([applied, *[each.sequence for each in waiting]]) + 1
         sequence = low if waiting else low + ahead
@@ -150,7 +154,7 @@ class Walker:
 
     def stamp(self, node: Node) -> NodeStamp:
         """Return the stamp of a node that has received all its orders."""
-        number = self.state.numbers.get(node.name, 0)
+        number = self.state.membership.numbers.get(node.name, 0)
         return NodeStamp(node.name, node.incarnation, self.state.meta.term, number)
 
     def report(self, location: str, fact: reports.Fact) -> None:

@@ -9,6 +9,7 @@ from pinfold.backends.metadata import election
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.directory.state.peers import Leases, Membership
 from pinfold.processes.yielding import Claims, Tenure
 from pinfold.testing.records import KIT_SCHEMA
 from tests.support.etcd_server import NEEDS_ETCD
@@ -36,7 +37,7 @@ def election_candidates_fixture(etcd_server, monkeypatch):
 def begin_tenure(leases, standbys, reach):
     """Return a term of the leader `a`, and its directory's state with these node leases."""
     nodes = {name: SimpleNamespace(address=name, stopped=False) for name in leases}
-    state = SimpleNamespace(node_due=leases, nodes=nodes, links={})
+    state = SimpleNamespace(nodes=nodes, leases=Leases(node_due=leases), membership=Membership())
     members = SimpleNamespace(name="a", lags_ms=standbys, reach=reach)
     return Tenure(members, Claims(), DirectoryConfig(node_lease_ms=3_000), state, 0), state
 
@@ -153,7 +154,7 @@ def test_leader_resigns_if_no_node_ever_arrives():
     def list_decisions(*leases):
         tenure, state = begin_tenure({"n1": 5}, "b", {})
         decisions = []
-        for inputs, state.node_due in enumerate(leases, 1):
+        for inputs, state.leases.node_due in enumerate(leases, 1):
             decisions.append(bool(tenure.find_reason_to_yield(state, inputs, 0)))
         return decisions
 
@@ -189,7 +190,7 @@ def test_outdated_report_of_a_gone_node_causes_no_failover(etcd_lease_ms, is_cle
         "n1": SimpleNamespace(address="n1", stopped=False),
         "n2": SimpleNamespace(address="n2", stopped=is_clean),
     }
-    state = SimpleNamespace(node_due={"n1": 1}, nodes=nodes, links={})
+    state = SimpleNamespace(nodes=nodes, leases=Leases(node_due={"n1": 1}), membership=Membership())
     members = SimpleNamespace(name="a", lags_ms={"b": 0}, reach={"b": frozenset(nodes)})
     tenure = Tenure(members, Claims(), DirectoryConfig(), state, 0, etcd_lease_ms)
     yielded_ms = next(

@@ -51,7 +51,7 @@ def test_orders_are_numbered_and_sent_only_to_live_nodes():
     targets = ((N1, COPY), (N2, COPY), (N3, COPY), (N1, NO_COPY))
     assert [ctx.send_order(node, body, copy) for node, copy in targets] == [1, 0, 0, 2]
     assert ctx.send == [Send("node/n1", orders.Order(1, 9, 3, number, body)) for number in (1, 2)]
-    assert (ctx.state.numbers, ctx.state.ordered) == ({N1: 2}, {COPY: 1})
+    assert (ctx.state.membership.numbers, ctx.state.ordered) == ({N1: 2}, {COPY: 1})
 
 
 def test_pins_of_a_prefix_record_are_listed_by_their_own_ids():

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from attrs import evolve, fields_dict
+from attrs import evolve
 
 from pinfold.core import commands as commands
 from pinfold.core import split_tables
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
-from pinfold.core.directory.state import DirectoryState, StoreSpec
+from pinfold.core.directory.state import StoreSpec
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer, State
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report, Sealed
@@ -31,6 +31,7 @@ from tests.support.directory_harness import (
     make_spec,
 )
 from tests.support.simulated_runs import generate_steps, run_steps
+from tests.support.state_parts import read_all_fields
 
 NAMES = "ABCDE"
 FEW = 60
@@ -148,7 +149,7 @@ def test_eviction_batch_cost_is_independent_of_node_size(policy: str) -> None:
     line_counts = []
     for count in (FEW, MANY):
         world = FullNodeHarness(count, high=500, low=100, eviction=policy)
-        assert len(world.state.unranked) <= 8
+        assert len(world.state.ranking.unranked) <= 8
         # Rank all groups now, so that neither size has more ranking work pending.
         ranking.rebuild_ranks(world.state, world.config)
         line_counts.append(
@@ -172,13 +173,13 @@ def test_large_inventory_is_reconciled_in_batches() -> None:
     names = "ABCDEFGH"
     copies = {name: world.put(name, N1) for name in names}
     world.expire_node_lease(N1)
-    while world.state.expiring_nodes:
+    while world.state.membership.expiring_nodes:
         world.tick()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     entries = [make_inventory_entry(copies[name]) for name in names if name not in "CH"]
     world.send_inventory(N1, entries, number=0)
     present_counts = []
-    while world.state.comparing:
+    while world.state.inventories.comparing:
         present_counts.append(
             sum(
                 not world.get_copy(copy).absent
@@ -186,14 +187,14 @@ def test_large_inventory_is_reconciled_in_batches() -> None:
                 if world.role_of(copy) is not None
             )
         )
-        assert not world.state.links[N1].ready
+        assert not world.state.membership.links[N1].ready
         assert world.ready.alarm == world.now
         if len(present_counts) == 2:
             world.report_copy_lost(copies["G"])
         world.tick()
     assert present_counts == [2, 3, 5]
     assert "".join(name for name in names if world.role_of(copies[name]) is not None) == "ABDEF"
-    assert world.state.links[N1].ready
+    assert world.state.membership.links[N1].ready
 
 
 def test_node_cannot_register_until_lease_expiry_is_processed() -> None:
@@ -204,7 +205,7 @@ def test_node_cannot_register_until_lease_expiry_is_processed() -> None:
     world.restart()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     assert not world.state.nodes[N1].alive
-    while world.state.expiring_nodes:
+    while world.state.membership.expiring_nodes:
         world.tick()
     assert all(world.get_copy(copy).absent for copy in copies)
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
@@ -222,7 +223,7 @@ def test_holds_of_ended_session_are_released_in_batches() -> None:
     assert world.send_request(commands.CloseSession(CLIENT, "end", session)).released == 5
     remaining = [len(world.state.holds)]
     world.restart()
-    while world.state.orphaned_owners:
+    while world.state.leases.orphaned_owners:
         world.tick()
         remaining.append(len(world.state.holds))
     assert remaining == [3, 1, 0]
@@ -235,10 +236,10 @@ def test_reused_session_name_inherits_no_orphaned_holds() -> None:
         world.put(name)
         world.pin(name, job)
     world.send_request(commands.CloseSession(CLIENT, "end", job))
-    assert world.state.orphaned_owners == {"job": None}
+    assert world.state.leases.orphaned_owners == {"job": None}
     opened = world.send_request(commands.OpenSession(CLIENT, "again", "job"))
     assert not isinstance(opened, Refused)
-    assert (opened.holds, world.state.holds, world.state.orphaned_owners) == ((), {}, {})
+    assert (opened.holds, world.state.holds, world.state.leases.orphaned_owners) == ((), {}, {})
 
 
 def test_split_tables_behave_like_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -254,9 +255,9 @@ def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(split_tables, "SPLIT_SIZE", 50)
     world = FullNodeHarness(1_500, held=True, high=1000, low=1000, quotas=(("*", 10**6),))
     world.step_without_invariant_checks(Heartbeat(N1, world.incarnation_of(N1), 1, 0, last=True))
-    while world.state.expiring_nodes:
+    while world.state.membership.expiring_nodes:
         world.step_without_invariant_checks(Tick())
-    tables = [(name, getattr(world.state, name)) for name in fields_dict(DirectoryState)]
+    tables = list(read_all_fields(world.state).items())
     tables += [
         (name, inner) for name, table in tables if type(table) is dict for inner in table.values()
     ]
@@ -271,7 +272,7 @@ def test_put_does_not_evict_all_excess_of_a_reduced_limit(limit: str, wait: bool
     step(world.make_sequenced_command(commands.Drain(N2)))
     if limit == "quota":
         step(world.make_sequenced_command(commands.SetLimits("t", quota_bytes=10 * 4096)))
-        while world.state.recounting is not None:
+        while world.state.evictor.recounting is not None:
             step(Tick())
     else:
         step(Register(N1, "b1", Peer("node/n1"), 10))

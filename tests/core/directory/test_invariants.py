@@ -232,7 +232,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
     "a use of nothing": (
         "DUR-1",
         "access",
-        lambda w: w.state.access.update({GroupId(b"x" * 16): w.state.access[A]}),
+        lambda w: w.state.usage.access.update({GroupId(b"x" * 16): w.state.usage.access[A]}),
     ),
     "a lease of nobody": (
         "DUR-1",
@@ -242,7 +242,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
     "a lease that is not counted": (
         "DUR-1",
         "differ from the records",
-        lambda w: w.state.session_due.clear(),
+        lambda w: w.state.leases.session_due.clear(),
     ),
     "a lease counted otherwise than fixed": (
         "DUR-1",
@@ -253,7 +253,7 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
     "a reachable group counted as unreachable": (
         "CHAIN-1",
         "miscounted",
-        lambda w: w.state.unreachable.update({A: None}),
+        lambda w: w.state.chains.unreachable.update({A: None}),
     ),
 }
 

@@ -195,7 +195,7 @@ def test_await_over_waiters_max_is_refused() -> None:
     )
     world.tick(1_000)
     world.step(commands.Await(CLIENT, "three", "readable", group_id_of("A"), timeout_ms=1_000))
-    assert len(world.state.waiters) == 1
+    assert len(world.state.waits.waiters) == 1
 
 
 def test_repeated_await_is_not_refused_by_waiters_max() -> None:
@@ -211,7 +211,7 @@ def test_inventory_over_inventory_parts_max_is_dropped() -> None:
     world = DirectoryHarness(inventory_parts_max=2)
     world.expect_no_change(Inventory(N1, world.incarnation_of(N1), 1, 0, 99, 0, 3, ()))
     assert world.get_counter("bad_inventories") == 1
-    assert not world.state.partial_inventories
+    assert not world.state.inventories.partial_inventories
 
 
 def test_scan_over_scan_objects_max_is_dropped() -> None:
@@ -219,7 +219,12 @@ def test_scan_over_scan_objects_max_is_dropped() -> None:
     world.tick(1)
     world.send_node_report(
         N1,
-        StoreScanned(STORE, 1, world.state.scans[STORE].number, (CopyId(0, 1, 0), CopyId(0, 2, 0))),
+        StoreScanned(
+            STORE,
+            1,
+            world.state.store_watch.scans[STORE].number,
+            (CopyId(0, 1, 0), CopyId(0, 2, 0)),
+        ),
     )
     assert world.get_counter("stale_scans") == 1
 

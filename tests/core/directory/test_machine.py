@@ -78,11 +78,14 @@ def test_start_finds_shrunk_locations_and_broken_chains() -> None:
     d.change_node(N2, capacity=2)
     d.change_node(N3, capacity=0, alive=False)
     d.state.used[STORE] = 10
-    d.state.links = {}
-    d.state.chain_checks = {}
+    d.state.membership.links = {}
+    d.state.chains.chain_checks = {}
     d.directory.start(0)
-    assert (list(d.state.shrunk), list(d.state.links)) == ([N1, STORE], [N1, N2])
-    assert d.state.chain_checks == {d.ids["a"]: False}
+    assert (list(d.state.membership.shrunk), list(d.state.membership.links)) == (
+        [N1, STORE],
+        [N1, N2],
+    )
+    assert d.state.chains.chain_checks == {d.ids["a"]: False}
 
 
 def test_clock_of_a_loaded_state_starts_with_its_first_step() -> None:
@@ -122,19 +125,19 @@ def test_each_changed_record_is_checked(monkeypatch: pytest.MonkeyPatch) -> None
     groups = [d.add("a"), d.add("b")]
     checked = []
     monkeypatch.setattr(invariants, "check_group", lambda _, group: checked.append(group))
-    d.state.futile_visits[N1] = 1
+    d.state.drains.futile_visits[N1] = 1
     d.step(QUERY)
-    assert (checked, d.state.futile_visits) == ([], {N1: 1})
+    assert (checked, d.state.drains.futile_visits) == ([], {N1: 1})
     d.execute(Batch(tuple(map(Evict, groups))))
-    assert (checked, d.state.futile_visits) == (groups, {})
+    assert (checked, d.state.drains.futile_visits) == (groups, {})
 
 
 @pytest.mark.parametrize(("outdated", "remaining"), [(6, 6), (7, 0)])
 def test_ranks_are_refreshed_after_two_batches(outdated: int, remaining: int) -> None:
     d = StagedDirectory(housekeeping_items=3)
-    d.state.unranked = dict.fromkeys(GroupId(bytes([index])) for index in range(outdated))
+    d.state.ranking.unranked = dict.fromkeys(GroupId(bytes([index])) for index in range(outdated))
     d.step(QUERY)
-    assert len(d.state.unranked) == remaining
+    assert len(d.state.ranking.unranked) == remaining
 
 
 def test_large_tables_are_split_every_1024_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,9 +178,11 @@ def test_only_commands_behind_a_resumed_one_may_wait_again() -> None:
     ]
     assert d.step(first).reply == d.step(second).reply == ()
     assert d.step(evolve(first, sequence=2)).reply[0].message.sequence == 2
-    d.state.deferred[d.session] = evolve(d.state.deferred[d.session], due=NOW, tenant="t")
+    d.state.admission.deferred[d.session] = evolve(
+        d.state.admission.deferred[d.session], due=NOW, tenant="t"
+    )
     assert d.step(QUERY).reply[1:] == ()
     ctx = d.context()
     machine._resume_deferred_commands(ctx)
     assert [summarize(reply.message.answer) for reply in ctx.reply] == [("NoSpace", "has_room", 20)]
-    assert (d.state.deferred[d.session].commands, ctx.tenant) == ((second,), "")
+    assert (d.state.admission.deferred[d.session].commands, ctx.tenant) == ((second,), "")

@@ -36,13 +36,19 @@ def test_copy_freed_during_an_inventory_is_not_unknown():
     world = DirectoryHarness()
     world.put("A")
     (entry,) = world.expected_inventory(N1)
-    stamp = N1, world.incarnation_of(N1), world.state.meta.term, world.state.numbers[N1], 9
+    stamp = (
+        N1,
+        world.incarnation_of(N1),
+        world.state.meta.term,
+        world.state.membership.numbers[N1],
+        9,
+    )
     world.step(Inventory(*stamp, 0, 2, (entry,)))
     world.execute(commands.Evict(group_id_of("A")))
     world.report_freed(entry.copy)
     world.step(Inventory(*stamp, 1, 2, ()))
     assert purging.has_reported_only_known_copies(world.state, world.state.nodes[N1])
-    assert not world.state.freed_during_inventory
+    assert not world.state.inventories.freed_during_inventory
 
 
 def test_shrunk_node_evicts_only_after_all_copies_have_returned():

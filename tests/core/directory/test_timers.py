@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from attrs import evolve
 
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import commands, orders
@@ -42,6 +41,7 @@ from tests.support.directory_harness import (
     make_spec,
 )
 from tests.support.staged_directory import StagedDirectory
+from tests.support.state_parts import replace_fields
 
 G = GroupId(b"g")
 
@@ -184,7 +184,7 @@ def test_await_times_out_at_its_deadline(world: DirectoryHarness) -> None:
     assert world.ready.alarm == world.now + 300
     world.tick(300)
     assert [reply.message.answer.outcome for reply in world.ready.reply] == ["timeout"]
-    assert not world.state.waiters
+    assert not world.state.waits.waiters
 
 
 def test_copy_without_grace_period_is_freed_at_first_tick() -> None:
@@ -278,7 +278,7 @@ def test_next_tick_is_at_the_earliest_work(work: dict[str, Any], delay_ms: int) 
     add_node(ctx, N1)
     add_node(ctx, N2, draining=True)
     times = {"session_due": {1: NOW + 5_000}, "repair_at": NOW + 300, "balance_at": NOW + 9}
-    ctx.state = evolve(ctx.state, **times | work)
+    ctx.state = replace_fields(ctx.state, **times | work)
     assert timers.next_tick_time(ctx) == NOW + delay_ms
 
 
@@ -295,13 +295,19 @@ def test_repair_pass_resets_backoffs(is_due: bool) -> None:
     ctx = make_context()
     state = ctx.state
     state.repair_at = NOW + (not is_due)
-    state.futile_visits = {N1: 1}
-    state.slow_to_free = {N1: None}
-    state.over_quota = {"t": 0}
-    state.tickets = {("t", G): 0}
-    state.sought = {G: None}
+    state.drains.futile_visits = {N1: 1}
+    state.admission.slow_to_free = {N1: None}
+    state.evictor.over_quota = {"t": 0}
+    state.pacer.tickets = {("t", G): 0}
+    state.store_watch.sought = {G: None}
     timers.on_tick(ctx)
-    tables = state.futile_visits, state.slow_to_free, state.over_quota, state.tickets, state.sought
+    tables = (
+        state.drains.futile_visits,
+        state.admission.slow_to_free,
+        state.evictor.over_quota,
+        state.pacer.tickets,
+        state.store_watch.sought,
+    )
     assert list(map(len, tables)) == [int(not is_due)] * 5
     assert state.repair_at == NOW + (1_000 if is_due else 1)
 
@@ -310,7 +316,7 @@ def test_repair_pass_retries_tenants_above_their_quota() -> None:
     d = StagedDirectory(high=1_000)
     d.fill("ab")
     ctx = d.context(quotas=(("t", 1),))
-    d.state.over_quota = {"t": 0}
+    d.state.evictor.over_quota = {"t": 0}
     timers.on_tick(ctx)
     assert d.evicted() == "a"
 
@@ -324,8 +330,8 @@ def test_leases_expire_at_their_deadline_and_holds_are_counted() -> None:
         d.pin("a")
     ctx = d.context()
     state = d.state
-    state.session_due = {d.session: NOW, idle: NOW, later: NOW + 1}
-    state.node_due = {N1: NOW + 1, N2: NOW}
+    state.leases.session_due = {d.session: NOW, idle: NOW, later: NOW + 1}
+    state.leases.node_due = {N1: NOW + 1, N2: NOW}
     timers.on_tick(ctx)
     assert (list(state.sessions), state.holding, d.get_counter("holds_expired")) == (
         [later],
@@ -369,7 +375,7 @@ def test_old_copy_is_freed_when_nothing_needs_it(situation: str, roles: list[Any
     d.change_copy("a", 0, absent=situation == "absent")
     ctx = d.context()
     ctx.now += 499 if situation == "early" else 500
-    d.state.expiring_nodes = {N3: NO_COPY} if situation == "expiring" else {}
+    d.state.membership.expiring_nodes = {N3: NO_COPY} if situation == "expiring" else {}
     for copy in d.state.copies[a]:
         timers._expire_copy(ctx, copy.id, a)
     assert [copy.role for copy in d.state.copies[a] if copy.node == N1] == roles
@@ -408,11 +414,13 @@ def test_store_deletions_are_resent_in_rotation_and_scans_when_due() -> None:
     a, b, c = [orders.FreeObject(copy, STORE) for copy in copies]
     stores = StoreSpec(NodeName("unreached"), 1), *d.config.stores
     for due, sent in ((NOW + 1, [a, b]), (NOW, [c, a, orders.Scan(STORE, (), False, 1)])):
-        d.state.scans[STORE] = OrderedScan(N1, 1, 1, due)
+        d.state.store_watch.scans[STORE] = OrderedScan(N1, 1, 1, due)
         ctx = d.context(stores=stores)
         timers._send_due_store_deletions_and_scans(ctx)
         assert [send.message.body for send in ctx.send] == sent
-    assert [(name, scan.due) for name, scan in d.state.scans.items()] == [(STORE, NOW + 10_000)]
+    assert [(name, scan.due) for name, scan in d.state.store_watch.scans.items()] == [
+        (STORE, NOW + 10_000)
+    ]
 
 
 def test_sought_group_is_lost_once_its_store_is_unreachable_for_long() -> None:
@@ -425,16 +433,20 @@ def test_sought_group_is_lost_once_its_store_is_unreachable_for_long() -> None:
     ctx = d.context()
     state = d.state
     timers._track_unreachable_stores(ctx)
-    assert state.unreachable_stores == {}
+    assert state.store_watch.unreachable_stores == {}
     d.fail(N1, Part.STORE, STORE, unreadable=True)
     for elapsed, lost in ((0, ""), (4, ""), (5, "a")):
         ctx.now = NOW + elapsed
-        state.sought = dict.fromkeys([G, local, d.ids["a"]])
+        state.store_watch.sought = dict.fromkeys([G, local, d.ids["a"]])
         timers._track_unreachable_stores(ctx)
-        assert (state.unreachable_stores, d.evicted(), state.sought) == ({STORE: NOW}, lost, {})
+        assert (state.store_watch.unreachable_stores, d.evicted(), state.store_watch.sought) == (
+            {STORE: NOW},
+            lost,
+            {},
+        )
     d.change_node(N1, alive=False)
     timers._track_unreachable_stores(ctx)
-    assert state.unreachable_stores == {}
+    assert state.store_watch.unreachable_stores == {}
 
 
 def test_only_dead_nodes_without_copies_are_forgotten() -> None:
@@ -445,16 +457,16 @@ def test_only_dead_nodes_without_copies_are_forgotten() -> None:
     ctx = d.context()
     state = d.state
     state.marks = dict.fromkeys([SELF_KEY, STORE, "marked"], Mark("c"))
-    state.idle = {N1: 0, N2: 0, "marked": NOW - 1}
+    state.membership.idle = {N1: 0, N2: 0, "marked": NOW - 1}
     for elapsed, names in (
         (0, [N1, N2, N3, "", STORE, "marked"]),
         (4, [N1, N2, N3, "", STORE]),
         (5, [N1, N2, "", STORE]),
     ):
         ctx.now = NOW + elapsed
-        timers._remove_idle_nodes(ctx)
+        membership.remove_idle_nodes(ctx)
         assert [*state.nodes, *state.marks] == names
-    assert not {N1, N2} & set(state.idle)
+    assert not {N1, N2} & set(state.membership.idle)
 
 
 def test_group_is_lost_when_its_absent_owner_expires() -> None:

@@ -63,7 +63,7 @@ def test_commands_waiting_for_space_apply_once_and_in_order(world):
         assert world.step(make_command(world, ahead, body)).reply == ()
     report_evicted_copy_freed(world)
     assert list_response_types(world) == [Created, Pinned]
-    assert world.state.deferred == world.state.claimed == {}
+    assert world.state.admission.deferred == world.state.admission.claimed == {}
 
 
 def test_put_waiting_for_space_can_be_cancelled(world):
@@ -136,7 +136,7 @@ def test_only_puts_that_will_reserve_space_are_placed() -> None:
     d.create("w")
     d.execute(Evict(d.add("e")))
     d.state.tenants["u"] = TenantLimits("u", write_bytes_per_s=1)
-    d.state.paced["u"] = 10**15
+    d.state.pacer.paced["u"] = 10**15
     skipped = (
         waiting("a"),
         waiting("w"),
@@ -146,7 +146,11 @@ def test_only_puts_that_will_reserve_space_are_placed() -> None:
         Create(sized_spec("f")),
     )
     assert admit(d, Ref(old), waiting("b"), waiting("e"), *skipped) == [None, N1, N1, *[ANY] * 6]
-    assert (d.state.claimed, d.state.deferred, d.state.alarm_at) == ({}, {}, NO_ALARM)
+    assert (d.state.admission.claimed, d.state.admission.deferred, d.state.alarm_at) == (
+        {},
+        {},
+        NO_ALARM,
+    )
     assert admit(d, waiting("b"), batch_items=1) == [N1]
     assert admit(d, waiting("b"), waiting("c")) == [ANY, ANY]
 
@@ -165,8 +169,12 @@ def test_deferred_batch_claims_space_and_protects_its_parents() -> None:
     assert admit(d, *items, tenant="t") is None
     command = d.next_command(Batch(tuple(evolve(item, node=N1) for item in items)))
     deferral = DeferredCommands((command,), ((N1, 3),), "t", NOW + 200, (parent,))
-    assert (d.state.deferred, d.evicted()) == ({d.session: deferral}, "xyz")
-    assert (d.state.claimed, d.state.extending, d.get_counter("puts_deferred")) == (
+    assert (d.state.admission.deferred, d.evicted()) == ({d.session: deferral}, "xyz")
+    assert (
+        d.state.admission.claimed,
+        d.state.admission.extending,
+        d.get_counter("puts_deferred"),
+    ) == (
         {N1: 3},
         {parent: 1},
         2,
@@ -174,7 +182,11 @@ def test_deferred_batch_claims_space_and_protects_its_parents() -> None:
     ctx = d.context()
     ctx.now += 200
     assert list(admission.pop_resumable_commands(ctx)) == [deferral]
-    assert (d.state.claimed, d.state.extending, d.state.unranked) == ({}, {}, {parent: None})
+    assert (d.state.admission.claimed, d.state.admission.extending, d.state.ranking.unranked) == (
+        {},
+        {},
+        {parent: None},
+    )
 
 
 @pytest.mark.parametrize(("slots", "nodes", "alarm"), [(1, [N1], NO_ALARM), (2, None, NOW + 200)])
@@ -234,17 +246,20 @@ def test_put_that_exceeds_its_quota_keeps_the_group_on_a_failing_disk() -> None:
 def test_queue_is_ordered_drops_duplicates_and_takes_cancellations() -> None:
     d = StagedDirectory()
     first, second, third = [d.next_command(Ref(A.group), sequence=number) for number in (1, 2, 3)]
-    d.state.deferred[d.session] = DeferredCommands((first,), (), "", NOW, ())
+    d.state.admission.deferred[d.session] = DeferredCommands((first,), (), "", NOW, ())
     ctx = d.context()
     for command in (third, second, evolve(first, body=Evict(A.group))):
         admission.enqueue_behind_deferred_command(ctx, command)
-    assert (d.state.deferred[d.session].commands, d.state.alarm_at) == (
+    assert (d.state.admission.deferred[d.session].commands, d.state.alarm_at) == (
         (first, second, third),
         NO_ALARM,
     )
     cancel = evolve(second, body=Cancel())
     admission.enqueue_behind_deferred_command(ctx, cancel)
-    assert (d.state.deferred[d.session].commands, d.state.alarm_at) == ((first, cancel, third), NOW)
+    assert (d.state.admission.deferred[d.session].commands, d.state.alarm_at) == (
+        (first, cancel, third),
+        NOW,
+    )
 
 
 @pytest.mark.parametrize(
@@ -261,6 +276,9 @@ def test_wait_for_space_ends(due: int, body: Any, is_open: bool, resumes: bool) 
     d.execute(Evict(d.add("x")))
     full = DeferredCommands((d.next_command(body),), ((N1, 2), (N2, 9)), "", due, ())
     fitting = DeferredCommands((d.next_command(Ref(A.group)),), ((N1, 1),), "", NOW + 1, ())
-    d.state.deferred = {d.session if is_open else SessionId(99): full, d.open_session(): fitting}
+    d.state.admission.deferred = {
+        d.session if is_open else SessionId(99): full,
+        d.open_session(): fitting,
+    }
     assert list(admission.pop_resumable_commands(d.context())) == [full] * resumes + [fitting]
-    assert list(d.state.slow_to_free) == [N1] * (due == NOW)
+    assert list(d.state.admission.slow_to_free) == [N1] * (due == NOW)

@@ -499,7 +499,7 @@ def test_each_check_of_a_put_has_its_refusal() -> None:
         "LOCAL/CREATE",
     )
     assert summarize(check(Create(new), groups_max=1)) == ("TooManyRecords", "groups_max", 0)
-    d.state.announced[new.group] = MissedChunk(-1, 0, 9, 0, 0, 0)
+    d.state.usage.announced[new.group] = MissedChunk(-1, 0, 9, 0, 0, 0)
     assert summarize(check(Create(new), quotas=(("t", 2),))) == ("TooLarge", "chain_fits", 0)
     d.state.meta = evolve(d.state.meta, shards=2, shard=1 - shard_of(new.group, 2))
     assert summarize(check(Create(new))) == ("WrongShard", "own_shard", 0)
@@ -522,9 +522,9 @@ def test_put_reserves_a_copy_a_hold_and_a_waiter(write_ms: int, lasts_ms: int) -
         d.incarnation_of(N2),
         Tier.HBM,
     )
-    assert (d.state.last_placed, d.state.holds[hold].request) == (N2, "r")
+    assert (d.state.usage.last_placed, d.state.holds[hold].request) == (N2, "r")
     assert d.execute(Create(A, promise="j")) == Joined(A.group, copy, revision)
-    assert list(d.state.waiters.values()) == [
+    assert list(d.state.waits.waiters.values()) == [
         Waiter(CLIENT, token, "readable", A.group, copy, ANY, at)
         for token, at in (("p", due), ("j", NOW + 90))
     ]
@@ -582,7 +582,10 @@ def test_fourth_child_marks_a_single_copy_prefix_as_shared(
         d.add(name, parent=parent)
     d.context()
     d.execute(Create(make_spec("a", parent=parent)))
-    assert (list(d.state.shared_prefixes), d.state.alarm_at == NOW) == ([parent] * shared, shared)
+    assert (list(d.state.repairs.shared_prefixes), d.state.alarm_at == NOW) == (
+        [parent] * shared,
+        shared,
+    )
 
 
 @pytest.mark.parametrize("wait", [False, True])
@@ -613,10 +616,10 @@ def test_started_put_returns_its_ticket_and_throttled_put_is_counted() -> None:
     d = StagedDirectory(capacity=2)
     d.state.tenants["t"] = TenantLimits("t", write_bytes_per_s=BLOCK)
     d.create("a")
-    assert (d.state.tickets, d.state.throttled) == ({}, {})
+    assert (d.state.pacer.tickets, d.state.pacer.throttled) == ({}, {})
     assert summarize(d.execute(Create(sized_spec("b")))) == ("NoSpace", "tenant_limit", 900)
     assert summarize(d.execute(Create(sized_spec("c", 3)))) == ("TooLarge", "group_slots", 0)
-    assert d.state.throttled == {"t": 2}
+    assert d.state.pacer.throttled == {"t": 2}
 
 
 def test_refused_put_requests_eviction_at_its_preferred_node_first() -> None:
@@ -624,4 +627,4 @@ def test_refused_put_requests_eviction_at_its_preferred_node_first() -> None:
     d.add("x")
     d.add("y", N2, slots=2)
     assert summarize(d.execute(Create(sized_spec("a", 2), N2))) == ("NoSpace", "has_room", 20)
-    assert d.state.pressure == {(N2, N1): 2}
+    assert d.state.evictor.pressure == {(N2, N1): 2}

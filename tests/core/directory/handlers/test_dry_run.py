@@ -171,7 +171,7 @@ def test_explain_of_joining_put_registers_no_waiter(
     session = world.session if has_session else SessionId(0)
     put = commands.Create(make_spec("A"), promise="p")
     assert world.run_query(commands.Explain(CLIENT, "e", session, put)).refusal is None
-    assert world.state.waiters == {}
+    assert world.state.waits.waiters == {}
 
 
 def explain(d: StagedDirectory, body: Any) -> Any:
@@ -254,9 +254,9 @@ def test_dry_run_leaves_all_soft_state_unchanged() -> None:
     d.add("q", N2, tenant="q")
     for node in d.state.nodes:
         d.fail(node, Part.STORE, STORE, unreadable=True)
-    d.state.unreachable_stores[STORE] = NOW
+    d.state.store_watch.unreachable_stores[STORE] = NOW
     d.state.tenants = {name: TenantLimits(name, write_bytes_per_s=1) for name in "tu"}
-    d.state.paced["u"] = 10**15
+    d.state.pacer.paced["u"] = 10**15
     ctx = d.context(high=1_000)
     d.state.alarm_at = 0
     before = d.state.copy()

@@ -66,10 +66,10 @@ def test_node_with_unacknowledged_orders_gets_rate_limited_inventory_requests(
 def test_acknowledgements_in_heartbeat_of_other_term_are_ignored(world: DirectoryHarness) -> None:
     world.create("A", N1)
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 0, 1))
-    assert world.state.links[N1].seen == 0
+    assert world.state.membership.links[N1].seen == 0
     now = world.state.meta.clock_ms
     world.expire_node_lease(N1)
-    link = world.state.links[N1]
+    link = world.state.membership.links[N1]
     assert (link.seen, link.ready) == (0, False)
     assert now < link.seen_at <= world.state.meta.clock_ms
 
@@ -118,9 +118,12 @@ def test_heartbeat_is_recorded_and_acknowledged():
     }
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, facts=facts, **reported))
     state = ctx.state
-    assert (state.links[N1], state.node_due[N1]) == (NodeLink(5, 1, True, **reported), NOW + 3_000)
+    assert (state.membership.links[N1], state.leases.node_due[N1]) == (
+        NodeLink(5, 1, True, **reported),
+        NOW + 3_000,
+    )
     assert ctx.send == [Send("node/n1", evolve(SEEN, heard=facts))]
-    assert (state.futile_visits, state.alarm_at) == ({N3: 1}, NO_ALARM)
+    assert (state.drains.futile_visits, state.alarm_at) == ({N3: 1}, NO_ALARM)
 
 
 def test_heartbeat_with_invalid_counts_is_only_counted():
@@ -145,18 +148,18 @@ def test_order_unacknowledged_for_a_repair_interval_asks_for_an_inventory(
     term, number, link_seen, issued, age_ms, inventory, is_renewed
 ):
     ctx = make_directory({})
-    ctx.state.links[N1] = NodeLink(link_seen, NOW - age_ms, True)
-    ctx.state.numbers = {N1: issued} if issued else {}
+    ctx.state.membership.links[N1] = NodeLink(link_seen, NOW - age_ms, True)
+    ctx.state.membership.numbers = {N1: issued} if issued else {}
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, term=term, number=number))
     link = NodeLink(number if term == 2 else 0, NOW if is_renewed else NOW - age_ms, True)
-    assert (ctx.send[0].message.inventory, ctx.state.links[N1]) == (inventory, link)
+    assert (ctx.send[0].message.inventory, ctx.state.membership.links[N1]) == (inventory, link)
 
 
 @pytest.mark.parametrize("is_comparing", [False, True])
 def test_unready_node_is_asked_for_an_inventory_unless_one_is_being_compared(is_comparing):
     ctx = make_directory({})
-    ctx.state.links = {}
-    ctx.state.comparing = {N1: None} if is_comparing else {}
+    ctx.state.membership.links = {}
+    ctx.state.inventories.comparing = {N1: None} if is_comparing else {}
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.send[0].message.inventory is not is_comparing
 
@@ -165,15 +168,19 @@ def test_unready_node_is_asked_for_an_inventory_unless_one_is_being_compared(is_
 def test_heartbeat_postpones_only_its_own_running_scans(scan_ms, delay):
     ctx = make_directory({}, scan_ms=scan_ms)
     own, other = OrderedScan(N1, 1, 1, 7), OrderedScan(N2, 1, 1, 7)
-    ctx.state.scans = {STORE: own, "s2": other, "s3": own}
+    ctx.state.store_watch.scans = {STORE: own, "s2": other, "s3": own}
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, listing=("s4", "s2", STORE)))
-    assert ctx.state.scans == {STORE: evolve(own, due=NOW + delay), "s2": other, "s3": own}
+    assert ctx.state.store_watch.scans == {
+        STORE: evolve(own, due=NOW + delay),
+        "s2": other,
+        "s3": own,
+    }
 
 
 def test_change_of_usable_capacity_wakes_background_work():
     ctx = make_directory({})
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, tiers=(TierFill(Tier.SSD, 8, short=1),)))
-    assert (ctx.state.futile_visits, ctx.state.alarm_at) == ({}, NOW)
+    assert (ctx.state.drains.futile_visits, ctx.state.alarm_at) == ({}, NOW)
 
 
 def test_heartbeat_is_told_only_of_replaced_peers():
@@ -187,17 +194,17 @@ def test_reads_count_as_uses_and_their_rate_decays_without_reads():
     ctx = make_directory({})
     group = add_group(ctx, "A")
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, reads=((NO_COPY, 9), (CopyId(0, 5, 0), 7))))
-    assert (list(ctx.state.access), ctx.state.access[group].uses) == ([group], 7)
+    assert (list(ctx.state.usage.access), ctx.state.usage.access[group].uses) == ([group], 7)
     ctx.now += 10
     membership.apply_heartbeat(ctx, HEARTBEAT)
-    assert ctx.state.read_rates[N1].at == NOW + 10
+    assert ctx.state.balancer.read_rates[N1].at == NOW + 10
 
 
 @pytest.mark.parametrize(("has_unknown_copies", "erase"), [(False, 9), (True, 0)])
 def test_node_without_unknown_copies_is_told_the_latest_erasure(has_unknown_copies, erase):
     ctx = make_directory({})
-    ctx.state.erasures = {"a": 9, "b": 7}
-    ctx.state.links[N1] = NodeLink(5, 1, True, has_unknown_copies=has_unknown_copies)
+    ctx.state.purger.erasures = {"a": 9, "b": 7}
+    ctx.state.membership.links[N1] = NodeLink(5, 1, True, has_unknown_copies=has_unknown_copies)
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.send[0].message == evolve(SEEN, erase=erase)
 
@@ -205,8 +212,8 @@ def test_node_without_unknown_copies_is_told_the_latest_erasure(has_unknown_copi
 def test_node_is_told_which_of_its_stores_another_node_cannot_read():
     ctx = make_directory({"stores": (STORE, "s2")}, stores=(StoreSpec(STORE, 9),))
     symptoms = tuple(Symptom("store", name, "EIO", unreadable=True) for name in ("s2", "s3"))
-    ctx.state.node_due[N2] = NOW
-    ctx.state.links[N2] = NodeLink(symptoms=symptoms)
+    ctx.state.leases.node_due[N2] = NOW
+    ctx.state.membership.links[N2] = NodeLink(symptoms=symptoms)
     membership.apply_heartbeat(ctx, HEARTBEAT)
     assert ctx.send[0].message == evolve(SEEN, suspects=("s2",))
 
@@ -219,4 +226,4 @@ def test_only_node_gets_the_tenant_limits_and_all_of_their_shares():
     assert ctx.send[0].message == evolve(
         SEEN, limits=(limits,), shares=(("*", 10**6), ("t", 10**6))
     )
-    assert ctx.state.throttled == {"t": 6}
+    assert ctx.state.pacer.throttled == {"t": 6}

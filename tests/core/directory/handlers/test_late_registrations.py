@@ -42,7 +42,7 @@ def make_expected_name_taken_response(world: DirectoryHarness, boot: str) -> ord
     lease_ms = world.config.node_lease_ms
     notice = orders.NameTaken(0, world.state.meta.term, N1, boot, holder.incarnation)
     if holder.alive:
-        due = world.state.node_due[N1]
+        due = world.state.leases.node_due[N1]
         left_ms = due - world.state.meta.clock_ms
         return evolve(
             notice,

@@ -212,12 +212,12 @@ def test_lease_expiry_clears_the_nodes_transient_state():
     state = ctx.state
     record = evolve(ctx.state.nodes[N1], alive=False)
     tables = (
-        state.partial_inventories,
-        state.comparing,
-        state.freed_during_inventory,
-        state.evicting_to_low,
-        state.read_rates,
-        state.node_due,
+        state.inventories.partial_inventories,
+        state.inventories.comparing,
+        state.inventories.freed_during_inventory,
+        state.evictor.evicting_to_low,
+        state.balancer.read_rates,
+        state.leases.node_due,
         state.node_leases,
     )
     for table in tables:
@@ -225,8 +225,12 @@ def test_lease_expiry_clears_the_nodes_transient_state():
     membership.expire_node_lease(ctx, state.nodes[N1])
     assert [list(table) for table in tables] == [[N2]] * len(tables)
     assert ctx.persist == [(effects.NODES, N1, record), (effects.NODE_LEASES, N1, None)]
-    assert (ctx.revision, state.links[N1], state.counters) == (51, NodeLink(0, NOW), {"lapses": 1})
-    assert (state.expiring_nodes, state.alarm_at) == ({}, NO_ALARM)
+    assert (ctx.revision, state.membership.links[N1], state.counters) == (
+        51,
+        NodeLink(0, NOW),
+        {"lapses": 1},
+    )
+    assert (state.membership.expiring_nodes, state.alarm_at) == ({}, NO_ALARM)
 
 
 @pytest.mark.parametrize(
@@ -273,7 +277,10 @@ def test_copies_of_an_expired_node_are_processed_in_batches(limit, after):
     assert membership.find_expiring_nodes(ctx.state) == {}
     membership.expire_node_lease(ctx, ctx.state.nodes[N1])
     left = [copy.id for each in copies if (copy := get_copy(ctx, each)) and not copy.absent]
-    assert (left, ctx.state.expiring_nodes) == (copies[limit:], {N1: ids[after]} if after else {})
+    assert (left, ctx.state.membership.expiring_nodes) == (
+        copies[limit:],
+        {N1: ids[after]} if after else {},
+    )
     assert membership.find_expiring_nodes(ctx.state) == ({N1: NO_COPY} if after else {})
     assert not after or ctx.state.alarm_at == ctx.now
 
@@ -288,12 +295,12 @@ def test_deleted_node_leaves_no_record():
     }
     tables = (
         *durable.values(),
-        state.idle,
-        state.links,
-        state.numbers,
-        state.shrunk,
-        state.balanced_at,
-        state.drain_after,
+        state.membership.idle,
+        state.membership.links,
+        state.membership.numbers,
+        state.membership.shrunk,
+        state.balancer.balanced_at,
+        state.drains.drain_after,
     )
     for table in tables:
         table[N1] = table[N2] = 1
@@ -362,13 +369,13 @@ def test_drain_is_recorded_once_and_restarts_background_work(n1, body, change):
     ctx = make_directory(n1)
     state = ctx.state
     record = evolve(ctx.state.nodes[N1], **change)
-    state.drain_after[N1] = NO_COPY
+    state.drains.drain_after[N1] = NO_COPY
     state.copies_at[N1] = {1: 1, 2: 2}
     state.marks[N1] = Mark("")
     for _ in range(1 if body.forget else 2):
         assert membership.handle_drain(ctx, body) == DrainAccepted(N1, 2, 51)
     assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)])
-    assert (state.futile_visits, state.drain_after, state.alarm_at) == ({}, {}, NOW)
+    assert (state.drains.futile_visits, state.drains.drain_after, state.alarm_at) == ({}, {}, NOW)
 
 
 def test_node_known_only_by_its_mark_can_be_retired():

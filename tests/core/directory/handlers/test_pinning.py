@@ -69,12 +69,15 @@ def test_group_in_an_unreachable_store_is_missed_and_sought() -> None:
     a = d.add("a")
     d.move_and_commit("a", STORE)
     d.report_copy_lost(d.state.copies[a][0].id)
-    d.state.unreachable_stores[STORE] = NOW
-    assert (pinning.choose_readable_copy(d.context(), a, N1).node, d.state.sought) == (STORE, {})
+    d.state.store_watch.unreachable_stores[STORE] = NOW
+    assert (pinning.choose_readable_copy(d.context(), a, N1).node, d.state.store_watch.sought) == (
+        STORE,
+        {},
+    )
     d.fail(N1, Part.STORE, STORE, unreadable=True)
     assert summarize(d.execute(Pin(a))) == ("Unreadable", "some_copy_readable", 20)
     assert d.execute(PinPrefix((a,), prefix=False)).others == ((a, "Unreadable"),)
-    assert (d.state.sought, d.get_counter("pins_missed")) == ({a: None}, 2)
+    assert (d.state.store_watch.sought, d.get_counter("pins_missed")) == ({a: None}, 2)
 
 
 def test_only_missing_groups_count_as_missed_pins() -> None:
@@ -93,14 +96,17 @@ def test_each_hold_takes_a_revision_and_counts_as_a_use() -> None:
     d = StagedDirectory()
     a, b = d.add("a"), d.add("b", N1, N2)
     revision = d.state.meta.revision
-    touches = d.state.touches
+    touches = d.state.usage.touches
     batch = d.execute(
         Batch((Pin(a, request="r"), PinPrefix((a, b), "r", N2), Pin(b, request="r"), Ref(a, "r")))
     )
     first, prefix, last, ref = batch.items
     assert [item.revision - revision for item in (first, prefix, last, batch)] == [1, 3, 4, 5]
     assert ref == Referred(a, first.hold._replace(ordinal=4), revision + 5)
-    assert ([route.node for route in prefix.routes], d.state.touches) == ([N1, N2], touches + 5)
+    assert ([route.node for route in prefix.routes], d.state.usage.touches) == (
+        [N1, N2],
+        touches + 5,
+    )
     assert d.execute(ReleaseRequest("r")) == RequestReleased("r", 5, revision + 6)
     assert d.execute(ReleaseRequest("r")) == RequestReleased("r", 0, revision + 6)
 

@@ -161,7 +161,7 @@ def test_purge_survives_restart(is_over: bool) -> None:
     world.advance(3_000)
     world.restart()
     assert query_purge_outcome(world, name) == "purged"
-    assert world.state.purge_passes == {}
+    assert world.state.purger.purge_passes == {}
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -298,7 +298,10 @@ def test_purge_waits_until_unrecorded_store_objects_are_freed() -> None:
 
     def report_scan(*objects: CopyId) -> None:
         world.send_node_report(
-            N1, StoreScanned(STORE, world.state.meta.term, world.state.scans[STORE].number, objects)
+            N1,
+            StoreScanned(
+                STORE, world.state.meta.term, world.state.store_watch.scans[STORE].number, objects
+            ),
         )
         world.advance(4_000)
 
@@ -365,7 +368,7 @@ def test_purge_asks_for_the_inventory_that_it_waits_for() -> None:
 def add_purge(ctx: StepContext, name: str, tenant: str = "t", **fields: Any) -> None:
     ctx.state.purges[name] = Purged(tenant, "", **fields)
     if not fields.get("gone"):
-        ctx.state.purge_passes[name] = PASS_START, False
+        ctx.state.purger.purge_passes[name] = PASS_START, False
 
 
 @pytest.mark.parametrize(
@@ -388,14 +391,14 @@ def test_purge_replaces_the_oldest_completed_one_and_starts_at_once() -> None:
         (effects.PURGES, "old", None),
         (effects.PURGES, name, Purged("t", "m", revision="1")),
     ]
-    assert (list(state.purges), state.purge_passes[name]) == (
+    assert (list(state.purges), state.purger.purge_passes[name]) == (
         ["running", "new", name],
         (PASS_START, False),
     )
     assert (state.repair_at, state.alarm_at, state.counters) == (NOW, NOW, {"purges": 1})
-    assert purging.restart_purge_passes(state) == dict.fromkeys(
-        ["running", name], (PASS_START, False)
-    )
+    state.purger.purge_passes.clear()
+    purging.restart_purge_passes(state)
+    assert state.purger.purge_passes == dict.fromkeys(["running", name], (PASS_START, False))
 
 
 @pytest.mark.parametrize(
@@ -444,7 +447,7 @@ def test_batch_ends_at_its_size_or_after_a_quarter_is_evicted(
     for index in range(purges):
         add_purge(ctx, str(index), "u" if index else tenant)
     purging.advance_purges(ctx, may_start=True)
-    assert d.state.purge_passes["0"] == (sorted(d.ids.values())[examined - 1], tenant == "t")
+    assert d.state.purger.purge_passes["0"] == (sorted(d.ids.values())[examined - 1], tenant == "t")
     assert d.get_counter("evictions_asked") == (examined if tenant == "t" else 0)
 
 
@@ -454,9 +457,13 @@ def test_only_a_started_pass_continues_between_repair_intervals() -> None:
     ctx = d.context()
     for name in ("waiting", "found", "clean", "started"):
         add_purge(ctx, name, "u", last=1)
-    d.state.purge_passes |= {"found": (a, True), "clean": (a, False), "started": (b"\0", True)}
+    d.state.purger.purge_passes |= {
+        "found": (a, True),
+        "clean": (a, False),
+        "started": (b"\0", True),
+    }
     purging.advance_purges(ctx, may_start=False)
-    assert d.state.purge_passes == {
+    assert d.state.purger.purge_passes == {
         "waiting": (PASS_START, False),
         "found": (PASS_START, False),
         "started": (a, True),
@@ -489,9 +496,9 @@ def test_purge_completes_after_nodes_erase_past_a_durable_revision() -> None:
         (51, 52, 52, False),
         (52, 52, None, True),
     ):
-        state.links[N1] = NodeLink(ready=True, erased=erased)
+        state.membership.links[N1] = NodeLink(ready=True, erased=erased)
         purging._finish_purge_pass(ctx, T, found=False)
-        assert (ctx.revision, state.erasures.get(T), state.purges[T]) == (
+        assert (ctx.revision, state.purger.erasures.get(T), state.purges[T]) == (
             revision,
             erasure,
             Purged("t", "", 51, gone),
@@ -516,12 +523,14 @@ def test_purge_waits_for_a_clean_scan_of_every_store(
     state = ctx.state
     stores = (STORE, S2)
     add_purge(ctx, T, last=7)
-    state.clean_scans = dict.fromkeys(stores if clean else (), clean)
+    state.store_watch.clean_scans = dict.fromkeys(stores if clean else (), clean)
     state.marks = dict.fromkeys(stores if marked else (), Mark("c"))
-    state.scans = {} if steward is None else dict.fromkeys(stores, OrderedScan(steward, 1, 1, 5))
+    state.store_watch.scans = (
+        {} if steward is None else dict.fromkeys(stores, OrderedScan(steward, 1, 1, 5))
+    )
     purging._finish_purge_pass(ctx, T, found=False)
     assert state.purges[T].gone is gone
-    assert [scan.due for scan in state.scans.values()] == ([due] * 2 if due else [])
+    assert [scan.due for scan in state.store_watch.scans.values()] == ([due] * 2 if due else [])
 
 
 def test_blocker_names_the_nodes_and_stores_that_are_awaited() -> None:
@@ -538,14 +547,14 @@ def test_blocker_names_the_nodes_and_stores_that_are_awaited() -> None:
         ("unclean", {}, NodeLink(ready=True, has_unknown_copies=True, erased=4)),
     ):
         add_node(ctx, name, **node)
-        state.links |= {name: link} if link else {}
+        state.membership.links |= {name: link} if link else {}
     state.marks = dict.fromkeys([SELF_KEY, N3, STORE], Mark("c"))
     state.restored = dict.fromkeys([SELF_KEY, N3], Restored(1))
     assert (
         purging.describe_purge_blocker(state)
         == "an inventory from dead, unlinked, new, unclean, s1"
     )
-    state.erasures = {"p": 1, "q": 4}
+    state.purger.erasures = {"p": 1, "q": 4}
     assert purging.describe_purge_blocker(state).startswith("dead, new to erase")
 
 

@@ -126,12 +126,12 @@ def test_route_has_current_node_address(world: DirectoryHarness) -> None:
 def test_locate_counts_as_access_unless_touch_is_off(world: DirectoryHarness) -> None:
     world.put("A")
     world.put("B")
-    before = dict(world.state.access)
+    before = dict(world.state.usage.access)
     locate_groups(world, "A", touch=False)
-    assert world.state.access == before
+    assert world.state.usage.access == before
     locate_groups(world, "A")
-    (number, _, count, *_) = world.state.access[group_id_of("A")]
-    (last, *_) = world.state.access[group_id_of("B")]
+    (number, _, count, *_) = world.state.usage.access[group_id_of("A")]
+    (last, *_) = world.state.usage.access[group_id_of("B")]
     assert count == before[group_id_of("A")][2] + 1
     assert number > last
 
@@ -318,7 +318,7 @@ def test_lookup_prefetches_to_the_readers_node_on_request(option: str) -> None:
     a = d.add("a")
     d.move_and_commit("a", STORE)
     d.send_request(Locate(CLIENT, "q", (a,), near=N2, **{option: True}))
-    assert d.state.prefetches == ({} if option == "prefix" else {(True, N2): {a: None}})
+    assert d.state.loader.prefetches == ({} if option == "prefix" else {(True, N2): {a: None}})
 
 
 def test_description_and_listing_show_a_moving_group() -> None:
@@ -329,7 +329,7 @@ def test_description_and_listing_show_a_moving_group() -> None:
     target = d.start_move("a", N3, allow_pinned=True, cause=Cause.BALANCE)
     owner, replica, _ = [copy.id for copy in d.state.copies[a]]
     d.state.hints[owner] = Tier.SSD
-    d.state.access[a] = AccessStats(1, 22, 33, 0, 0, 0)
+    d.state.usage.access[a] = AccessStats(1, 22, 33, 0, 0, 0)
     d.change_group("a", epoch=7, version=8, leaving=True)
     lines = [
         HoldLine(hold, HoldKind.PIN, copy, "r", "", a)
@@ -408,9 +408,9 @@ def test_status_reports_every_node_store_and_total() -> None:
     d.change_node(N3, boot=membership.FORGOTTEN)
     state = d.state
     ctx = d.context()
-    del state.links[N2]
+    del state.membership.links[N2]
     state.counters = {"z": 1, "y": 2}
-    state.unreachable_chunks = 1
+    state.chains.unreachable_chunks = 1
     state.tenants = {name: TenantLimits(name, 1) for name in "ut*"}
     first, second = [(name, Peer(f"node/{name}"), d.incarnation_of(name)) for name in (N1, N2)]
     symptoms = (Symptom(Part.INBOUND, "", "fails"),)

@@ -79,9 +79,9 @@ def test_node_gets_copies_only_after_first_full_inventory(world: DirectoryHarnes
 def test_inventory_of_older_term_does_not_make_node_ready(world: DirectoryHarness) -> None:
     world.restart()
     world.send_inventory(N1, term=1)
-    assert not world.state.links[N1].ready
+    assert not world.state.membership.links[N1].ready
     world.send_inventory(N1)
-    assert world.state.links[N1].ready
+    assert world.state.membership.links[N1].ready
 
 
 def test_other_nodes_are_notified_when_node_is_replaced(world: DirectoryHarness) -> None:
@@ -257,19 +257,19 @@ def test_new_incarnation_is_recorded_and_announced(n1, over):
         Send("node/new", orders.Registered(4, 2, N1, "new", 51, 3_000)),
     ]
     state = ctx.state
-    assert (state.links, state.numbers, state.futile_visits) == (
+    assert (state.membership.links, state.membership.numbers, state.drains.futile_visits) == (
         {N1: NodeLink(0, NOW, False, MEMORY)},
         {},
         {},
     )
-    assert state.node_due[N1] == state.alarm_at == NOW + 3_000
+    assert state.leases.node_due[N1] == state.alarm_at == NOW + 3_000
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])
 def test_registration_waits_while_old_copies_are_processed(is_forgotten):
     ctx = make_directory({"alive": False, "boot": "forgotten" if is_forgotten else "new"})
     if not is_forgotten:
-        ctx.state.expiring_nodes[N1] = NO_COPY
+        ctx.state.membership.expiring_nodes[N1] = NO_COPY
     membership.on_register(ctx, REGISTER)
     assert (ctx.send, ctx.persist, ctx.state.counters) == ([], [], {"registrations_put_off": 1})
 
@@ -292,12 +292,12 @@ def test_repeated_registration_updates_only_what_changed(change):
     state.copies_at[N1] = {CopyId(0, 5, 0): group}
     state.routes[group] = None
     state.used[N1] = 2
-    state.shrunk[N1] = None
+    state.membership.shrunk[N1] = None
     record = evolve(state.nodes[N1], **change)
     membership.on_register(ctx, evolve(Register(N1, "boot", "node/n1", 100), **change))
     assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)] * bool(change))
     assert ctx.send == [Send(record.address, orders.Registered(4, 2, N1, "boot", 3, 3_000))]
-    assert (group in state.routes, N1 in state.shrunk) == (
+    assert (group in state.routes, N1 in state.membership.shrunk) == (
         "address" not in change,
         record.capacity == 1,
     )
@@ -306,7 +306,7 @@ def test_repeated_registration_updates_only_what_changed(change):
 def test_empty_node_without_capacity_is_not_overfull():
     ctx = make_directory()
     membership.on_register(ctx, evolve(REGISTER, capacity=0))
-    assert ctx.state.shrunk == {}
+    assert ctx.state.membership.shrunk == {}
 
 
 @pytest.mark.parametrize(

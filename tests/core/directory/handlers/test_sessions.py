@@ -53,9 +53,12 @@ def test_holds_of_an_ended_session_are_released_in_batches_of_pins() -> None:
     state = d.state
     assert (sessions.end_session(ctx, d.session), state.holding) == (5, {d.session: 4})
     assert (state.alarm_at, state.counters) == (NOW, {"sessions_ended": 1})
-    assert holds.find_ended_sessions_with_holds(state) == state.orphaned_owners == {d.session: None}
+    assert state.leases.orphaned_owners == {d.session: None}
+    state.leases.orphaned_owners.clear()
+    holds.resume_releasing_holds(state)
+    assert state.leases.orphaned_owners == {d.session: None}
     holds.release_orphaned_holds(ctx, d.session)
-    assert (state.holding, state.orphaned_owners) == ({}, {})
+    assert (state.holding, state.leases.orphaned_owners) == ({}, {})
 
 
 @pytest.mark.parametrize(
@@ -117,7 +120,7 @@ def test_ended_session_deletes_its_responses_and_aborts_its_writes() -> None:
     ctx = d.context()
     sessions.end_session(ctx, d.session)
     deleted = [key for table, key, value in ctx.persist if table == effects.ANSWERS and not value]
-    assert (deleted, d.state.answers, d.state.session_due) == (
+    assert (deleted, d.state.answers, d.state.leases.session_due) == (
         [(d.session, 2), (d.session, 3)],
         {},
         {},

@@ -158,7 +158,7 @@ def test_tenant_cannot_drain_node_or_run_explain_as_other_session(world: TwoTena
 
 
 def test_status_hides_stuck_node_operations_from_tenants(world: TwoTenants) -> None:
-    world.state.links[N1].stuck = ("guard 1 of client/a",)
+    world.state.membership.links[N1].stuck = ("guard 1 of client/a",)
     ask = commands.Status(TENANT_CLIENT, "q")
     assert [line.stuck for line in world.send_as_tenant(OWNER_TENANT, ask).nodes] == [(), ()]
     assert [line.stuck for line in world.send_request(ask).nodes] == [("guard 1 of client/a",), ()]

@@ -94,7 +94,7 @@ def test_await_timeout_is_capped_at_wait_ms_max() -> None:
             CLIENT, "w", "readable", group_id_of("A"), world.create("A").copy, timeout_ms=10**9
         )
     )
-    assert next(iter(world.state.waiters.values())).due == world.state.meta.clock_ms + 500
+    assert next(iter(world.state.waits.waiters.values())).due == world.state.meta.clock_ms + 500
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_loads_leave_an_eighth_of_the_waiters(want: str, waiters: int, refused: 
     assert summarize(answer) == (("Overloaded", "waiters_max", 20) if refused else None)
     assert refused or answer == Awaited(UNKNOWN, "gone", -1, 0, Reason.NONE)
     queries.notify_when_readable(ctx, CLIENT, "last", UNKNOWN, NO_COPY, NOW)
-    assert len(d.state.waiters) == min(16, waiters + 1)
+    assert len(d.state.waits.waiters) == min(16, waiters + 1)
 
 
 def test_repeated_await_replaces_its_waiter() -> None:
@@ -118,12 +118,12 @@ def test_repeated_await_replaces_its_waiter() -> None:
     a = d.add("a")
     ctx = d.context()
     queries.handle_await(ctx, Await(CLIENT, "q", "drained", node=N1, timeout_ms=51))
-    assert (list(d.state.waiters_on), d.state.alarm_at) == ([N1], NOW + 50)
+    assert (list(d.state.waits.waiters_on), d.state.alarm_at) == ([N1], NOW + 50)
     queries.handle_await(ctx, Await(CLIENT, "q", "gone", a, timeout_ms=1))
-    assert d.state.waiters == {
+    assert d.state.waits.waiters == {
         (CLIENT, "q"): Waiter(CLIENT, "q", "gone", a, NO_COPY, NodeName(""), NOW + 1)
     }
-    assert (d.state.waiters_on, ctx.reply) == ({a: {(CLIENT, "q"): None}}, [])
+    assert (d.state.waits.waiters_on, ctx.reply) == ({a: {(CLIENT, "q"): None}}, [])
 
 
 @pytest.mark.parametrize(
@@ -169,14 +169,14 @@ def test_awaited_load_is_queued_for_the_readers_node() -> None:
     a = d.add("a")
     d.move_and_commit("a", STORE)
     assert d.step(Await(CLIENT, "q", "loaded", a, node=N2, timeout_ms=9)).reply == ()
-    assert d.state.prefetches == {(False, N2): {a: None}}
+    assert d.state.loader.prefetches == {(False, N2): {a: None}}
 
 
 def test_waiters_expire_with_their_last_outcome() -> None:
     d = StagedDirectory()
     d.add("a")
     d.state.purges = dict.fromkeys("pq", Purged("t", ""))
-    d.state.purge_passes = dict.fromkeys("pq", (GroupId(b""), False))
+    d.state.purger.purge_passes = dict.fromkeys("pq", (GroupId(b""), False))
     d.change_link(N2, ready=False)
     ctx = d.context()
     for token, want, node, timeout_ms in (
@@ -186,7 +186,7 @@ def test_waiters_expire_with_their_last_outcome() -> None:
         ("4", "drained", N1, 6),
     ):
         queries.handle_await(ctx, Await(CLIENT, token, want, node=node, timeout_ms=timeout_ms))
-    del d.state.purge_passes["q"]
+    del d.state.purger.purge_passes["q"]
     ctx.now += 5
     queries.expire_waiters(ctx)
     assert [reply.message.answer for reply in ctx.reply] == [
@@ -197,4 +197,4 @@ def test_waiters_expire_with_their_last_outcome() -> None:
             ("timeout", ""),
         )
     ]
-    assert list(d.state.waiters) == [(CLIENT, "4")]
+    assert list(d.state.waits.waiters) == [(CLIENT, "4")]

@@ -153,8 +153,8 @@ def test_only_automatic_replicas_are_dropped_when_reads_stop(restart):
         cluster.start_directory()
     cluster.advance(35_000)
     assert cluster.nodes_storing_chunks(HOT) == [{"n1", "n2"}] + [{"n1"}] * 5
-    assert not cluster.state.hot
-    assert not cluster.state.read_rates
+    assert not cluster.state.balancer.hot
+    assert not cluster.state.balancer.read_rates
     cluster.crash_directory()
     assert set(read_chain(cluster, HOT, 1)) == {"n1", "n2"}, (
         "a stale route falls back to its other copies"
@@ -270,22 +270,24 @@ def test_reader_without_a_node_uses_all_nodes():
 def plan(d: StagedDirectory, **config: Any) -> list[tuple[str, NodeName, int]]:
     balancing.advance_balancing(d.context(**{"balance_mib_per_s": 1, **config}))
     names = {group: name for name, group in d.ids.items()}
-    return [(names[group], node, task) for (group, node), task in d.state.balancing.items()]
+    return [
+        (names[group], node, task) for (group, node), task in d.state.balancer.balancing.items()
+    ]
 
 
 def add_automatic(d: StagedDirectory, name: str, *nodes: NodeName) -> None:
     for node in nodes:
         accepted: Any = replicas.begin_replication(d.context(), Replicate(d.ids[name], node), 1)
         d.report_copy_done(accepted.copy)
-    d.state.hot[d.ids[name]] = HotGroup(8_000, NOW, 0)
+    d.state.balancer.hot[d.ids[name]] = HotGroup(8_000, NOW, 0)
 
 
 @pytest.mark.parametrize(("capacity", "copies"), [(15, 2), (14, 1)])
 def test_planned_replica_needs_a_tenth_of_the_current_capacity(capacity: int, copies: int) -> None:
     d = StagedDirectory(N1, N2)
     a = d.add("a", slots=3)
-    d.state.balancing[a, N2] = REPLICATE
-    d.state.balance_at = NOW
+    d.state.balancer.balancing[a, N2] = REPLICATE
+    d.state.balancer.balance_at = NOW
     d.state.nodes[N1].capacity = d.state.nodes[N2].capacity = capacity
     plan(d)
     assert len(d.state.copies[a]) == copies
@@ -297,16 +299,16 @@ def test_restart_finds_the_size_of_automatic_replicas() -> None:
     d.add("b", N1, N2)
     add_automatic(d, "a", N3, N4)
     balancing.rebuild_hot_groups(d.state)
-    assert d.state.hot == {a: HotGroup(0, NOW, 6)}
+    assert d.state.balancer.hot == {a: HotGroup(0, NOW, 6)}
 
 
 @pytest.mark.parametrize(("due", "next_due"), [(NOW, NOW + 2_000), (NOW + 1, NOW + 1)])
 def test_round_runs_when_due(due: int, next_due: int) -> None:
     d = StagedDirectory()
-    d.state.balance_at = due
-    assert (plan(d), d.state.balance_at) == ([], due)
+    d.state.balancer.balance_at = due
+    assert (plan(d), d.state.balancer.balance_at) == ([], due)
     d.set_reads(N1)
-    assert (plan(d), d.state.balance_at) == ([], next_due)
+    assert (plan(d), d.state.balancer.balance_at) == ([], next_due)
 
 
 @pytest.mark.parametrize(
@@ -325,10 +327,10 @@ def test_replicas_are_dropped_after_cooling(
     d = StagedDirectory(N1, N2, N3)
     a = d.add("a", slots=2)
     add_automatic(d, "a", N2, N3)
-    d.state.hot = {GONE: HotGroup(1, 0, 1), a: HotGroup(trigger, NOW - age, 0)}
+    d.state.balancer.hot = {GONE: HotGroup(1, 0, 1), a: HotGroup(trigger, NOW - age, 0)}
     d.set_reads(N1, a=rate)
     assert plan(d) == ([("a", N2, DROP), ("a", N3, DROP)] if dropped else [])
-    assert d.state.hot == {a: HotGroup(trigger, NOW if warm else NOW - age, 4)}
+    assert d.state.balancer.hot == {a: HotGroup(trigger, NOW if warm else NOW - age, 4)}
 
 
 def test_replica_that_keeps_a_promise_is_no_longer_hot() -> None:
@@ -336,7 +338,7 @@ def test_replica_that_keeps_a_promise_is_no_longer_hot() -> None:
     d.add("a")
     add_automatic(d, "a", N2)
     d.change_group("a", wanted_copies=2)
-    assert (plan(d), d.state.hot) == ([], {})
+    assert (plan(d), d.state.balancer.hot) == ([], {})
 
 
 @pytest.mark.parametrize(
@@ -359,11 +361,11 @@ def test_least_recently_balanced_busy_node_is_chosen(
     d.change_node(N5, draining=True)
     for node, load in zip((N1, N2, N3), loads, strict=True):
         d.set_reads(node, load)
-    d.state.balanced_at = dict(before)
-    assert (plan(d, balance_mib_per_s=0), d.state.balanced_at) == ([], before)
-    d.state.balance_at = 0
+    d.state.balancer.balanced_at = dict(before)
+    assert (plan(d, balance_mib_per_s=0), d.state.balancer.balanced_at) == ([], before)
+    d.state.balancer.balance_at = 0
     plan(d)
-    assert d.state.balanced_at == before | ({source: NOW} if source else {})
+    assert d.state.balancer.balanced_at == before | ({source: NOW} if source else {})
 
 
 @pytest.mark.parametrize(
@@ -420,11 +422,13 @@ def test_replicas_share_a_tenth_of_capacity_and_quota(
     """The nodes allow 5 slots, of which an earlier replica uses 2."""
     d = StagedDirectory(N1, N2, N3, N4, N5, capacity=10, quotas=(("t", quota),))
     d.fill("abcd")
-    d.state.hot = {GONE: HotGroup(0, 0, 9), d.add("x", tenant=tenant): HotGroup(0, 0, 2)}
+    d.state.balancer.hot = {GONE: HotGroup(0, 0, 9), d.add("x", tenant=tenant): HotGroup(0, 0, 2)}
     d.set_reads(N1, 100 * R, **dict.fromkeys("abcd", 11_000))
     ctx = d.context(balance_mib_per_s=1)
     balancing._plan_rebalancing(ctx)
-    assert [group for group, _ in d.state.balancing] == [d.ids[name] for name in replicated]
+    assert [group for group, _ in d.state.balancer.balancing] == [
+        d.ids[name] for name in replicated
+    ]
 
 
 def test_only_free_groups_that_are_read_remotely_move() -> None:
@@ -436,7 +440,7 @@ def test_only_free_groups_that_are_read_remotely_move() -> None:
     d.change_copy("c", 0, tier=Tier.HBM)
     d.set_reads(N1, b=9, c=9, e=9)
     d.set_reads(N2, f=9)
-    d.state.read_rates[N1].rates.update({d.ids["a"]: (9, 5), d.ids["d"]: (10, 5)})
+    d.state.balancer.read_rates[N1].rates.update({d.ids["a"]: (9, 5), d.ids["d"]: (10, 5)})
     assert [name for name in "abcdef" if balancing._is_movable(d.state, d.ids[name], N1)] == ["a"]
 
 
@@ -448,7 +452,7 @@ def test_planned_replicas_update_expected_loads() -> None:
     loads = {N1: 20 * R, N2: 10 * R, N3: 0, N4: 0}
     chain = {a: 6_000, b: 12_001, c: 1_000}
     assert balancing._plan_replicas(d.context(), chain, 3, [N2, N3, N4], loads, 9) == 4
-    assert d.state.balancing == dict.fromkeys([(a, N2), (a, N3), (b, N3)], REPLICATE)
+    assert d.state.balancer.balancing == dict.fromkeys([(a, N2), (a, N3), (b, N3)], REPLICATE)
     # a: 3 R from n1 to n2, then 1 R from each to n3. b: 4 R + 21, halved and rounded down.
     assert loads == {N1: 14 * R - 10, N2: 10 * R - 10, N3: 6 * R + 21, N4: 0}
 
@@ -456,13 +460,13 @@ def test_planned_replicas_update_expected_loads() -> None:
 def test_at_most_eight_transfers_run_at_once() -> None:
     d = StagedDirectory()
     d.fill("abcdefghij")
-    d.state.balancing = {(group, N2): MOVE for group in d.ids.values()}
-    d.state.balance_at = NOW - 30_000
+    d.state.balancer.balancing = {(group, N2): MOVE for group in d.ids.values()}
+    d.state.balancer.balance_at = NOW - 30_000
     for started in (8, 0):
         assert [task for _, _, task in plan(d)] == [RUNNING] * 8 + [MOVE] * 2
         assert d.state.counters.get("balance_moves", 0) == started
     assert d.get_group("a").cause is Cause.BALANCE
-    d.state.balance_at -= 1
+    d.state.balancer.balance_at -= 1
     assert plan(d) == []
 
 
@@ -470,9 +474,11 @@ def test_waiting_task_blocks_later_ones_and_finished_task_delays_the_round() -> 
     d = StagedDirectory()
     d.fill("abc")
     d.pin("b")
-    d.state.balancing = {(d.ids[name], N2): RUNNING if name == "a" else MOVE for name in "abc"}
+    d.state.balancer.balancing = {
+        (d.ids[name], N2): RUNNING if name == "a" else MOVE for name in "abc"
+    }
     assert plan(d) == [("b", N2, MOVE), ("c", N2, MOVE)]
-    assert (d.state.balance_at, d.incoming()) == (NOW + 4_000, {})
+    assert (d.state.balancer.balance_at, d.incoming()) == (NOW + 4_000, {})
 
 
 def test_started_replica_records_its_rate_and_size() -> None:
@@ -480,13 +486,16 @@ def test_started_replica_records_its_rate_and_size() -> None:
     a = d.add("a", slots=3)
     d.pin("a")
     d.set_reads(N1, a=7)
-    d.state.balancing = {(a, N2): REPLICATE}
-    d.state.balance_at = NOW
+    d.state.balancer.balancing = {(a, N2): REPLICATE}
+    d.state.balancer.balance_at = NOW
     assert plan(d) == [("a", N2, RUNNING)]
-    assert (d.state.hot, d.state.counters) == ({a: HotGroup(7, NOW, 3)}, {"hot_replicas": 1})
+    assert (d.state.balancer.hot, d.state.counters) == (
+        {a: HotGroup(7, NOW, 3)},
+        {"hot_replicas": 1},
+    )
     d.report_copy_done(d.state.copies[a][1].id)
     assert balancing._start_transfer(d.context(), a, N3, REPLICATE)
-    assert d.state.hot == {a: HotGroup(7, NOW, 6)}
+    assert d.state.balancer.hot == {a: HotGroup(7, NOW, 6)}
 
 
 @pytest.mark.parametrize(
@@ -503,7 +512,7 @@ def test_number_of_hot_groups_is_limited(
 ) -> None:
     d = StagedDirectory()
     a = d.add("a")
-    d.state.hot = dict.fromkeys([*range(others)] + [a] * is_hot, HotGroup(0, 0, 0))
+    d.state.balancer.hot = dict.fromkeys([*range(others)] + [a] * is_hot, HotGroup(0, 0, 0))
     assert balancing._start_transfer(d.context(), a, N2, task)
     assert d.incoming() == ({"a": N2} if starts else {})
 
@@ -548,8 +557,8 @@ def test_drop_task_keeps_a_needed_replica(obstacle: str) -> None:
     d.change_group("a", wanted_copies=3 if obstacle == "promise" else 1)
     d.change_copy("a", 0, absent=obstacle == "absent owner")
     if obstacle == "not hot":
-        d.state.hot.clear()
-    d.state.balancing = {(a, N3): DROP}
+        d.state.balancer.hot.clear()
+    d.state.balancer.balancing = {(a, N3): DROP}
     assert plan(d) == []
     assert d.nodes_of("a", REPLICA) == ([N2, N3] if obstacle else [N2])
     assert d.state.counters == ({} if obstacle else {"hot_replicas_dropped": 1})

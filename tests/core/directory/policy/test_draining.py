@@ -193,7 +193,7 @@ def test_drain_has_work_until_all_copies_are_examined(
     d.fill("ab")
     d.start_move("a")
     d.change_node(N1, **{"draining": True, **node})
-    d.state.futile_visits = {N1: visits} if visits else {}
+    d.state.drains.futile_visits = {N1: visits} if visits else {}
     assert draining.has_drain_work(d.state, d.config, d.state.nodes[N1]) is expected
 
 
@@ -201,10 +201,10 @@ def test_drain_resumes_after_its_last_copy_and_wraps_around() -> None:
     d = StagedDirectory(housekeeping_items=3)
     d.fill("abcde")
     copies = list(d.state.copies_at[N1])
-    d.state.drain_after[N1] = copies[3]
+    d.state.drains.drain_after[N1] = copies[3]
     drain(d)
     assert d.incoming() == dict.fromkeys("abe", N2)
-    assert (d.state.drain_after, d.state.futile_visits) == ({N1: copies[1]}, {N1: 3})
+    assert (d.state.drains.drain_after, d.state.drains.futile_visits) == ({N1: copies[1]}, {N1: 3})
     assert d.get_group("a").cause is Cause.DRAIN
 
 
@@ -223,7 +223,7 @@ def test_drain_waits_while_the_target_frees_a_colder_group() -> None:
     d.fill("ab")
     drain(d)
     assert (d.evicted(), d.incoming()) == ("x", {})
-    assert (d.state.futile_visits, d.state.drain_after) == ({N1: 2}, {})
+    assert (d.state.drains.futile_visits, d.state.drains.drain_after) == ({N1: 2}, {})
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_drain_waits_only_for_a_node_in_service(node: dict[str, bool], evicted: 
     d.change_link(N2, ready=False)
     d.change_node(N2, **node)
     drain(d)
-    assert (d.evicted(), bool(d.state.drain_after)) == (evicted, bool(evicted))
+    assert (d.evicted(), bool(d.state.drains.drain_after)) == (evicted, bool(evicted))
 
 
 @pytest.mark.parametrize(
@@ -315,9 +315,9 @@ def test_replica_on_a_draining_node_is_dropped_when_safe(
     d.change_copy("a", 0, absent=obstacle == "absent owner")
     d.change_link(N3, ready=obstacle != "recovering")
     if obstacle == "blocked":
-        d.state.repairing[GroupId(b"x")] = NO_COPY
+        d.state.repairs.repairing[GroupId(b"x")] = NO_COPY
     drain(d)
-    assert (d.nodes_of("a", REPLICA), bool(d.state.drain_after)) == (
+    assert (d.nodes_of("a", REPLICA), bool(d.state.drains.drain_after)) == (
         [] if dropped else [N1],
         continues,
     )

@@ -93,7 +93,7 @@ def test_eviction_blocked_by_holds_resumes_after_release() -> None:
     world.ref("D")
     world.tick()
     assert list_evicted_group_names(world, "ABCD") == ""
-    assert world.state.eviction_blocked
+    assert world.state.evictor.eviction_blocked
     assert world.ready.alarm == world.now + world.config.repair_ms, "blocked eviction must not poll"
     world.execute(commands.Unpin(pins["B"]))
     assert world.ready.alarm == world.now
@@ -259,7 +259,7 @@ def test_eviction_runs_in_bounded_batches_on_successive_ticks() -> None:
         world.execute(commands.Unpin(world.pin(name)))
     remaining = []
     world.tick()
-    while world.state.evicting_to_low:
+    while world.state.evictor.evicting_to_low:
         assert world.ready.alarm == world.now
         remaining.append(len([name for name in names if world.is_in_state(name, State.LOCAL)]))
         world.tick()
@@ -300,17 +300,17 @@ def test_eviction_that_is_no_longer_needed_stops_requesting_ticks(end: str) -> N
     for name in names:
         world.put(name)
     world.tick()
-    assert world.state.evicting_to_low == {N1: True}
+    assert world.state.evictor.evicting_to_low == {N1: True}
     if end == "others evict":
         for name in names[10:]:
             world.execute(commands.Evict(group_id_of(name)))
         world.tick()
     else:
         world.advance(world.config.node_lease_ms + 1)
-        while world.state.expiring_nodes:
+        while world.state.membership.expiring_nodes:
             world.tick()
     world.tick()
-    assert world.state.evicting_to_low == {}
+    assert world.state.evictor.evicting_to_low == {}
     assert world.ready.alarm is not None
     assert world.ready.alarm > world.now
 
@@ -325,11 +325,11 @@ def test_pinned_groups_are_not_reexamined_until_released() -> None:
     for _ in range(6):
         world.expect_refusal(commands.Create(make_spec("more"), N1), "NoSpace")
         world.tick()
-    assert (world.state.eviction_order, world.state.unranked) == ({}, {}), (
+    assert (world.state.ranking.eviction_order, world.state.ranking.unranked) == ({}, {}), (
         "there is nothing to examine"
     )
     world.execute(commands.Unpin(pins[30]))
-    assert list(world.state.unranked) == [group_id_of("g30")]
+    assert list(world.state.ranking.unranked) == [group_id_of("g30")]
 
 
 def test_eviction_succeeds_on_retry_after_unpin() -> None:
@@ -354,7 +354,7 @@ def test_futile_eviction_requests_no_tick() -> None:
     world.tick()
     ctx = StepContext(world.state, world.config, world.state.meta.clock_ms, revision=0)
     eviction.evict_to_fit(ctx, N1, 2)
-    assert not any(world.state.evicting_to_low.values())
+    assert not any(world.state.evictor.evicting_to_low.values())
     assert world.state.alarm_at > ctx.now
 
 
@@ -373,7 +373,7 @@ def test_only_holds_block_eviction(names: str, held: str, batch: int, blocked: b
     for name in held:
         d.pin(name)
     eviction.run_eviction(d.context())
-    assert d.state.eviction_blocked is blocked
+    assert d.state.evictor.eviction_blocked is blocked
 
 
 @pytest.mark.parametrize(
@@ -392,23 +392,23 @@ def test_eviction_at_a_node(
     names: str, claimed: int, slots: int, batch: int, fits: bool, evicted: str, more: bool
 ) -> None:
     d = make_full(names, housekeeping_items=batch)
-    d.state.claimed[N1] = claimed
+    d.state.admission.claimed[N1] = claimed
     assert (eviction._evict_at_location(d.context(), N1, slots), d.evicted()) == (fits, evicted)
-    assert d.state.evicting_to_low == ({N1: True} if more else {})
+    assert d.state.evictor.evicting_to_low == ({N1: True} if more else {})
 
 
 def test_started_eviction_continues_below_the_high_watermark() -> None:
     d = make_full(TEN[:7])
-    d.state.evicting_to_low[N1] = True
+    d.state.evictor.evicting_to_low[N1] = True
     eviction.run_eviction(d.context())
-    assert (d.evicted(), d.state.evicting_to_low) == ("ab", {})
+    assert (d.evicted(), d.state.evictor.evicting_to_low) == ("ab", {})
 
 
 @pytest.mark.parametrize(("slots", "evicted"), [(0, ""), (1, "j"), (2, "ij")])
 def test_group_with_children_is_evicted_only_for_a_writer(slots: int, evicted: str) -> None:
     for evict in (eviction._evict_at_location, eviction.evict_to_fit):
         d = make_full()
-        d.state.extending = dict.fromkeys(d.ids.values(), 1)
+        d.state.admission.extending = dict.fromkeys(d.ids.values(), 1)
         evict(d.context(), N1, slots)
         assert d.evicted() == evicted
 
@@ -416,7 +416,7 @@ def test_group_with_children_is_evicted_only_for_a_writer(slots: int, evicted: s
 @pytest.mark.parametrize(("ready", "evicted"), [(False, ""), (True, "abcde")])
 def test_returning_node_evicts_after_its_inventory(ready: bool, evicted: str) -> None:
     d = make_full()
-    d.state.comparing[N1] = InventoryComparison(1, 1, True, ())
+    d.state.inventories.comparing[N1] = InventoryComparison(1, 1, True, ())
     d.change_link(N1, ready=ready)
     assert (eviction._evict_at_location(d.context(), N1, 0), d.evicted()) == (ready, evicted)
 
@@ -424,7 +424,7 @@ def test_returning_node_evicts_after_its_inventory(ready: bool, evicted: str) ->
 def test_shrunk_node_evicts_one_batch_even_for_a_writer() -> None:
     d = make_full(housekeeping_items=2)
     d.change_node(N1, capacity=4)
-    d.state.shrunk[N1] = None
+    d.state.membership.shrunk[N1] = None
     assert (eviction._evict_at_location(d.context(), N1, 1), d.evicted()) == (True, "ab")
 
 
@@ -448,7 +448,7 @@ def test_put_evicts_to_stay_below_the_high_watermark(
     eviction.evict_to_fit(d.context(), N1, slots)
     assert d.evicted() == evicted
     expected = ({N1: True}, NOW) if evicted else ({}, NO_ALARM)
-    assert (d.state.evicting_to_low, d.state.alarm_at) == expected
+    assert (d.state.evictor.evicting_to_low, d.state.alarm_at) == expected
 
 
 @pytest.mark.parametrize(("copies", "evicted"), [(0, ""), (2, "a")])
@@ -489,8 +489,8 @@ def test_chunk_is_refused_if_only_its_own_prompt_could_make_room(
     d.add("x", N2, slots=8)
     d.register(N3, ready=False)
     spec = sized_spec("new")
-    oldest = d.state.access[d.ids["a"]].touch
-    d.state.announced[spec.group] = MissedChunk(oldest - 1 + touch, 0, position, 0, 0, 0)
+    oldest = d.state.usage.access[d.ids["a"]].touch
+    d.state.usage.announced[spec.group] = MissedChunk(oldest - 1 + touch, 0, position, 0, 0, 0)
     assert eviction.would_chunk_evict_its_prompt_prefix(d.context(**config), spec) is refused
 
 
@@ -499,8 +499,8 @@ def test_gap_spreads_down_a_chain_one_batch_per_tick() -> None:
     ctx = d.context()
     eviction._evict_whole_group(ctx, d.get_group("a"))
     eviction.run_eviction(ctx)
-    assert list(d.state.unreachable) == [d.ids["b"], d.ids["c"]]
-    assert d.state.chain_checks == {d.ids["d"]: False}
+    assert list(d.state.chains.unreachable) == [d.ids["b"], d.ids["c"]]
+    assert d.state.chains.chain_checks == {d.ids["d"]: False}
 
 
 def test_refused_put_evicts_only_at_the_first_node_that_can_make_room() -> None:
@@ -509,6 +509,6 @@ def test_refused_put_evicts_only_at_the_first_node_that_can_make_room() -> None:
         d.add(name, node)
     d.pin("a")
     ctx = d.context()
-    d.state.pressure[N1, N2, N3] = 1
+    d.state.evictor.pressure[N1, N2, N3] = 1
     eviction.run_eviction(ctx)
     assert (d.evicted(), d.state.counters) == ("b", {"evictions": 1})

@@ -52,10 +52,10 @@ def test_groups_expire_at_their_ttl_in_batches(age: int, batch: int, expired: st
 def test_tick_serves_four_tenants_and_counts_futile_requests() -> None:
     d = StagedDirectory()
     ctx = d.context(quotas=(("*", 2),))
-    d.state.quota_pressure = {"a": 3, "b": 3, "c": 3, "d": 2, "e": 3}
-    d.state.pressure = {(N1, N2): 101, (N2,): 100, (): 0}
+    d.state.evictor.quota_pressure = {"a": 3, "b": 3, "c": 3, "d": 2, "e": 3}
+    d.state.evictor.pressure = {(N1, N2): 101, (N2,): 100, (): 0}
     eviction.run_eviction(ctx)
-    assert (d.state.quota_pressure, d.state.pressure) == ({"e": 3}, {})
+    assert (d.state.evictor.quota_pressure, d.state.evictor.pressure) == ({"e": 3}, {})
     assert d.state.counters == {"room_in_vain": 4}
 
 
@@ -79,7 +79,10 @@ def test_quota_eviction(
     ctx = d.context(quotas=(("t", quota),), housekeeping_items=batch)
     assert (eviction.evict_for_quota(ctx, "t", slots), d.evicted()) == (fits, evicted)
     has_more = quota - 2 < 10 - len(evicted)
-    assert (d.state.quota_pressure, d.state.over_quota) == ({"t": 0} if has_more else {}, {})
+    assert (d.state.evictor.quota_pressure, d.state.evictor.over_quota) == (
+        {"t": 0} if has_more else {},
+        {},
+    )
 
 
 @pytest.mark.parametrize(("quota", "slots", "evicted"), [(2, 0, ""), (2, 1, "a"), (1, 0, "a")])
@@ -89,7 +92,11 @@ def test_parent_of_held_group_is_evicted_only_for_the_quota_itself(
     d = make_full("ab", chain=True)
     d.pin("b")
     assert eviction.evict_for_quota(d.context(quotas=(("t", quota),)), "t", slots)
-    assert (d.evicted(), d.state.over_quota, d.state.quota_pressure) == (evicted, {}, {})
+    assert (d.evicted(), d.state.evictor.over_quota, d.state.evictor.quota_pressure) == (
+        evicted,
+        {},
+        {},
+    )
 
 
 def test_tenant_that_holds_keep_above_its_quota_is_noted() -> None:
@@ -97,7 +104,7 @@ def test_tenant_that_holds_keep_above_its_quota_is_noted() -> None:
     d.pin("a")
     d.pin("b")
     assert eviction.evict_for_quota(d.context(quotas=(("t", 1),)), "t", 0)
-    assert (d.state.over_quota, d.state.quota_pressure) == ({"t": 0}, {})
+    assert (d.state.evictor.over_quota, d.state.evictor.quota_pressure) == ({"t": 0}, {})
 
 
 def test_request_for_more_records_than_the_limit_does_not_fit() -> None:
@@ -126,7 +133,7 @@ def test_record_limit_evicts_a_hundredth_across_nodes(
         d.add(name, node)
     d.state.ending = dict.fromkeys(list(d.ids.values())[:ending])
     ctx = d.context(groups_max=groups_max, housekeeping_items=batch)
-    d.state.pressure[()] = 0
+    d.state.evictor.pressure[()] = 0
     eviction.run_eviction(ctx)
     assert d.evicted() == evicted
 

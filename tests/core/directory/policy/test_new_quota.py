@@ -17,7 +17,7 @@ def test_new_quota_evicts_a_chain_from_its_tail() -> None:
     world.execute(commands.SetLimits(tenant, quota_bytes=4 * SLOT_BYTES))
     while world.state.tenant_slots.get(tenant, 0) <= 4:
         world.tick()
-    assert world.state.recounting is not None
+    assert world.state.evictor.recounting is not None
     assert world.execute(commands.Create(make_spec("new"))).refusal.check == "quota"
     for _ in range(3 * len(chain)):
         world.tick()

@@ -24,7 +24,7 @@ MANY = [NodeName(f"m{index:02}") for index in range(20)]
 
 
 def set_value(d: StagedDirectory, name: str, value: int) -> None:
-    d.state.access[d.ids[name]] = AccessStats(0, 0, 0, value, 0, 0)
+    d.state.usage.access[d.ids[name]] = AccessStats(0, 0, 0, value, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_sample_is_eight_consecutive_nodes(number: int) -> None:
 
 def test_large_cluster_considers_a_sample_and_related_nodes() -> None:
     d = StagedDirectory(*MANY)
-    d.state.placed = 3
+    d.state.usage.placed = 3
     d.state.used = dict.fromkeys(MANY, 9)
     sample = placement._sample_nodes(MANY, 5)
     outside = [name for name in MANY if name not in sample]
@@ -69,7 +69,7 @@ def test_large_cluster_considers_a_sample_and_related_nodes() -> None:
     assert choose(host="h") == outside[2]
     assert choose(host="h", home=outside[3]) == outside[3]
     assert choose(host="h", home=outside[3], avoid=(outside[3],)) == sample[3]
-    d.state.last_placed = outside[1]
+    d.state.usage.last_placed = outside[1]
     assert choose() == outside[1]
     d.context(placement="least_loaded")
     assert choose() == outside[0]
@@ -114,7 +114,7 @@ def test_locality_may_cost_a_fraction_of_the_eviction_age(
     d.change_node(N2, host="h")
     set_value(d, "a", 100)
     set_value(d, "s", value)
-    d.state.placed = placed
+    d.state.usage.placed = placed
     assert placement.choose_node(d.context(), 1, evicting=True, **preference) == node
 
 
@@ -140,9 +140,9 @@ def test_largest_group_that_a_node_can_take(evicting: bool, situation: str, larg
     d.add("a", slots=3)
     d.add("b", slots=3)
     d.pin("b")
-    d.state.claimed[N1] = 1
-    d.state.slow_to_free = {N1: None} if situation == "slow" else {}
-    d.state.shrunk[N1] = None
+    d.state.admission.claimed[N1] = 1
+    d.state.admission.slow_to_free = {N1: None} if situation == "slow" else {}
+    d.state.membership.shrunk[N1] = None
     d.change_node(N1, capacity=6 if situation == "shrunk" else 10)
     d.change_node(N1, group_slots=2 if situation == "small groups" else 0)
     ctx = d.context()
@@ -154,7 +154,7 @@ def test_node_view_has_load_and_victim() -> None:
     d = StagedDirectory(capacity=10, high=800, low=500)
     d.fill("ab")
     set_value(d, "a", 77)
-    d.state.claimed[N1] = 2
+    d.state.admission.claimed[N1] = 2
     d.state.coming[N1] = 3
     d.state.leaving[N1] = 1
     ctx = d.context()
@@ -167,7 +167,7 @@ def test_node_view_has_load_and_victim() -> None:
         CandidateNode(N1, 10, 4, 3, 1, victim=END_OF_TIME + 500),
         CandidateNode(N2, 10, full=True, victim=END_OF_TIME + 600),
     ]
-    d.state.extending = dict.fromkeys(d.ids.values(), 1)
+    d.state.admission.extending = dict.fromkeys(d.ids.values(), 1)
     assert placement._make_node_view(d.context(), N1, 2, N2).victim == END_OF_TIME + 500
 
 
@@ -211,7 +211,8 @@ def look_up(d: StagedDirectory, names: str, near: NodeName) -> Any:
 def list_queues(d: StagedDirectory) -> dict[Any, str]:
     names = {group: name for name, group in d.ids.items()}
     return {
-        key: "".join(map(names.__getitem__, queue)) for key, queue in d.state.prefetches.items()
+        key: "".join(map(names.__getitem__, queue))
+        for key, queue in d.state.loader.prefetches.items()
     }
 
 
@@ -222,7 +223,7 @@ def test_node_with_a_copy_on_ssd_is_told_all_its_copies() -> None:
     d.change_copy("b", 0, tier=Tier.SSD)
     ctx = look_up(d, "abc", N1)
     assert ctx.send == [Send(Peer("node/n1"), Prefetch(0, tuple(d.state.copies_at[N1])))]
-    assert (d.state.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
+    assert (d.state.loader.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
 
 
 @pytest.mark.parametrize(("capacity", "queued"), [(8, "ab"), (9, "abc")])
@@ -252,7 +253,7 @@ def test_load_outcome_follows_the_replica() -> None:
     prefetch._start_load(d.context(), a, N2, 1)
     for group in (a, local):
         prefetch.request_load(d.context(), group, N2)
-    assert (d.state.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
+    assert (d.state.loader.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
     assert prefetch.get_load_outcome(d.state, a, N2) == ""
     d.fail(N2, Part.STORE, STORE, unreadable=True)
     assert prefetch.get_load_outcome(d.state, a, N2) == "failed"
@@ -265,15 +266,15 @@ def test_loaded_group_is_fresh_for_one_repair_interval() -> None:
     d = StagedDirectory()
     a, b = d.add("a"), d.add("b")
     ctx = d.context()
-    d.state.fresh = {a: NOW - 1_000, b: NOW - 999}
+    d.state.loader.fresh = {a: NOW - 1_000, b: NOW - 999}
     prefetch.advance_prefetches(ctx)
-    assert (list(d.state.fresh), list(d.state.unranked)) == ([b], [a])
+    assert (list(d.state.loader.fresh), list(d.state.ranking.unranked)) == ([b], [a])
 
 
 @pytest.mark.parametrize(("capacity", "loading"), [(7, "a"), (23, "ab"), (24, "abc"), (99, "abcd")])
 def test_loads_fill_a_window_or_a_quarter_of_the_node(capacity: int, loading: str) -> None:
     d = make_spilled("abcde", slots=2, capacity=capacity)
-    d.state.prefetches[True, N2] = dict.fromkeys(d.ids.values())
+    d.state.loader.prefetches[True, N2] = dict.fromkeys(d.ids.values())
     prefetch.advance_prefetches(d.context())
     assert (d.incoming(), d.state.counters) == (
         dict.fromkeys(loading, N2),
@@ -286,8 +287,8 @@ def test_awaited_loads_start_first_and_abandoned_ones_are_dropped() -> None:
     d = make_spilled("abc", capacity=4)
     a, b, c = d.ids.values()
     local = d.add("x")
-    d.state.prefetches = {(True, N2): {a: None}, (False, N2): dict.fromkeys([b, local, c])}
-    d.state.waiters_on = {c: {}, local: {}}
+    d.state.loader.prefetches = {(True, N2): {a: None}, (False, N2): dict.fromkeys([b, local, c])}
+    d.state.waits.waiters_on = {c: {}, local: {}}
     ctx = d.context()
     prefetch.advance_prefetches(ctx)
     assert (d.incoming(), list_queues(d)) == ({"c": N2}, {(True, N2): "a"})
@@ -344,13 +345,13 @@ def test_load_evicts_for_the_quota(quota: int, held: str, evicted: str, loads: i
 
 def test_prefetch_queue_holds_4096_groups() -> None:
     d = make_spilled("ab")
-    queue = d.state.prefetches[True, N1] = dict.fromkeys(range(4_095))
+    queue = d.state.loader.prefetches[True, N1] = dict.fromkeys(range(4_095))
     look_up(d, "ab", N1)
     assert list(queue)[4_095:] == [d.ids["a"]]
 
 
 def test_tick_examines_128_queued_loads() -> None:
     ctx = StagedDirectory().context()
-    ctx.state.prefetches[True, N1] = dict.fromkeys(range(130))
+    ctx.state.loader.prefetches[True, N1] = dict.fromkeys(range(130))
     prefetch.advance_prefetches(ctx)
-    assert list(ctx.state.prefetches[True, N1]) == [128, 129]
+    assert list(ctx.state.loader.prefetches[True, N1]) == [128, 129]

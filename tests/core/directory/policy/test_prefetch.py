@@ -42,7 +42,7 @@ def test_spilled_chain_is_prefetched_to_full_node():
     assert cluster.serve_request(chain) == len(chain)
     cluster.advance(20)
     assert cluster.nodes_storing_chunks(chain) == [{"nfs", "n1"}] * len(chain)
-    assert not cluster.state.prefetches
+    assert not cluster.state.loader.prefetches
 
 
 def test_finished_prefetch_starts_next_one():

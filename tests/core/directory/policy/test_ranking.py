@@ -29,6 +29,7 @@ from tests.support.directory_harness import (
     group_id_of,
     make_spec,
 )
+from tests.support.state_parts import replace_fields
 
 A, B = group_id_of("A"), group_id_of("B")
 ACCESS = AccessStats(7, 100, 3, 40, 4, 2)
@@ -119,7 +120,7 @@ def test_reuse_model_is_bounded_and_acts_as_lru_without_reuse(monkeypatch):
 
 def make_context_with_group(*nodes, config=None, **spec):
     ctx = make_context(**config or {})
-    ctx.state.access[add_group(ctx, "A", *nodes, slots=2, **spec)] = ACCESS
+    ctx.state.usage.access[add_group(ctx, "A", *nodes, slots=2, **spec)] = ACCESS
     return ctx
 
 
@@ -137,7 +138,7 @@ def test_candidate_has_the_statistics_and_hints_of_its_group():
     ctx = make_context_with_group(N1, N2, ttl_ms=11, recompute_cost=12, priority=13, parent=B)
     expected = Candidate(A, 2, 7, 100, 3, 5, 11, 12, 13, locality=1, parent=B, value=40)
     assert ranking.make_eviction_candidate(ctx.state, ctx.state.groups[A]) == expected
-    ctx.state.access.clear()
+    ctx.state.usage.access.clear()
     unused = evolve(expected, last_touch=0, last_access_ms=0, accesses=0, value=0)
     assert ranking.make_eviction_candidate(ctx.state, ctx.state.groups[A]) == unused
     assert list_entries(ctx)[::2] == [(N1, (0, 0, 0, 2, A)), (N2, (0, 0, 0, 2, A))]
@@ -187,7 +188,7 @@ def test_only_a_group_at_rest_is_evictable(state):
 )
 def test_children_protect_their_parent_unless_they_are_offloaded(node, tables, rank):
     ctx = make_context_with_group(node)
-    ctx.state = evolve(ctx.state, **tables)
+    ctx.state = replace_fields(ctx.state, **tables)
     assert list_entries(ctx) == [(node, rank)]
 
 
@@ -203,7 +204,7 @@ def test_children_protect_their_parent_unless_they_are_offloaded(node, tables, r
 def test_absent_copy_is_only_in_the_index_of_a_quota_or_priority(tables, is_indexed):
     ctx = make_context_with_group()
     change_copy(ctx, A, 0, absent=True)
-    ctx.state = evolve(ctx.state, children={A: 1}, offloaded={A: 1}, **tables)
+    ctx.state = replace_fields(ctx.state, children={A: 1}, offloaded={A: 1}, **tables)
     assert list_entries(ctx) == [((N1, "t"), (1, 0, -5, 2, A))] * is_indexed
 
 
@@ -232,7 +233,7 @@ def test_replica_of_a_referenced_group_is_evictable_but_last_if_fresh():
     ctx = make_context_with_group(N1, N2, config={"quotas": QUOTA}, priority=3)
     ctx.state.referred[A] = 1
     assert list_entries(ctx) == [(N2, LEAF), ((N2, "t"), (0, 3, 40, 7, 2, A))]
-    ctx.state.fresh[A] = 9
+    ctx.state.loader.fresh[A] = 9
     assert list_entries(ctx) == [(N2, (1, 9, 2, A)), ((N2, "t"), (1, 3, 9, 2, A))]
 
 
@@ -250,14 +251,19 @@ def test_refresh_follows_changes_and_agrees_with_a_rebuild():
     other = (0, 0, 0, 3, add_group(ctx, "B", slots=3))
     rebuilt = state.copy()
     ranking.rebuild_ranks(rebuilt, ctx.config)
-    state.unranked = {group_id_of("gone"): None, A: None, B: None}
+    state.ranking.unranked = {group_id_of("gone"): None, A: None, B: None}
     assert [ranking.evictable_slots(ctx, node) for node in (N1, N2, N3)] == [5, 2, 0]
     assert state == rebuilt
-    assert state.eviction_order == {N1: [[other, LEAF]], N2: [[LEAF]]}
+    assert state.ranking.eviction_order == {N1: [[other, LEAF]], N2: [[LEAF]]}
     del state.groups[A]
-    state.unranked[A] = None
+    state.ranking.unranked[A] = None
     assert [ranking.peek_next_victim(ctx, node) for node in (N1, N2)] == [other, None]
-    assert (state.ranks, state.eviction_order, state.evictable, state.unranked) == (
+    assert (
+        state.ranking.ranks,
+        state.ranking.eviction_order,
+        state.ranking.evictable,
+        state.ranking.unranked,
+    ) == (
         {B: ((N1, other),)},
         {N1: [[other]]},
         {N1: 3},
@@ -271,7 +277,7 @@ def take_victims(ctx, limit=None):
     names = []
     for rank in islice(ranking.iter_victims(ctx, N1), limit):
         names.append(ctx.state.groups.pop(rank[-1]).spec.key.prefix)
-        ctx.state.unranked[rank[-1]] = None
+        ctx.state.ranking.unranked[rank[-1]] = None
     return names
 
 
@@ -287,7 +293,7 @@ def test_custom_policy_takes_a_sixteenth_of_the_256_coldest_leaves(monkeypatch, 
     ctx = make_context(eviction="custom")
     for number in range(1, groups + 1):
         group = add_group(ctx, str(number), slots=2)
-        ctx.state.access[group] = AccessStats(number, 0, 0, 0, 0, 0)
+        ctx.state.usage.access[group] = AccessStats(number, 0, 0, 0, 0, 0)
     ctx.state.children[group] = 1
     assert take_victims(ctx, 18) == list(map(str, expected))
 
@@ -308,18 +314,18 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
 ):
     ctx = make_context_with_group(*nodes, config={"eviction": policy}, priority=2)
     state = ctx.state
-    state.access[add_group(ctx, "B", **other)] = AccessStats(17, 200, 13, 50, 14, 12)
+    state.usage.access[add_group(ctx, "B", **other)] = AccessStats(17, 200, 13, 50, 14, 12)
     state.prioritized = {"t": 1}
     state.children = children
     assert "".join(take_victims(ctx)) == expected
-    assert state.access[A] == ((17, 100, 3, 50, 4, 2) if expected == "BA" else ACCESS)
+    assert state.usage.access[A] == ((17, 100, 3, 50, 4, 2) if expected == "BA" else ACCESS)
 
 
 def test_spared_group_takes_the_position_of_its_substitute():
     ctx = make_context_with_group(priority=2)
     ctx.state.prioritized["t"] = 1
-    ctx.state.access[add_group(ctx, "B", priority=1)] = AccessStats(17, 0, 0, 50, 0, 0)
-    ctx.state.access[add_group(ctx, "C", tenant="u")] = AccessStats(9, 0, 0, 45, 0, 0)
+    ctx.state.usage.access[add_group(ctx, "B", priority=1)] = AccessStats(17, 0, 0, 50, 0, 0)
+    ctx.state.usage.access[add_group(ctx, "C", tenant="u")] = AccessStats(9, 0, 0, 45, 0, 0)
     ranking.rebuild_ranks(ctx.state, ctx.config)
     assert next(ranking.iter_victims(ctx, N1)) == (0, 50, 17, 1, B)
     assert ranking.peek_next_victim(ctx, N1)[-1] == group_id_of("C")

@@ -19,12 +19,12 @@ def report_reads(ctx, counts, shared=()):
     copies = {group: copy for copy, group in ctx.state.group_of.items()}
     reads = tuple((copies.get(group, CopyId(0, 1, 0)), times) for group, times in counts.items())
     read_rates.update_read_rates(ctx, Heartbeat(N1, 1, 1, 0, reads=reads, shared=shared))
-    return ctx.state.read_rates.get(N1)
+    return ctx.state.balancer.read_rates.get(N1)
 
 
 def set_rates(ctx, node, rates):
     pairs = {group: (rate, rate // 2) for group, rate in rates.items()}
-    ctx.state.read_rates[node] = NodeReadRates(NOW, 0, pairs)
+    ctx.state.balancer.read_rates[node] = NodeReadRates(NOW, 0, pairs)
 
 
 def test_rates_are_smoothed_over_three_seconds():
@@ -60,7 +60,7 @@ def test_group_is_forgotten_at_one_read_in_twenty_seconds():
 def test_node_tracks_its_1024_hottest_groups_and_the_replicated_ones():
     ctx = make_context()
     set_rates(ctx, N1, {number: 5_000 - number for number in reversed(range(1_030))})
-    ctx.state.hot[1_027] = HotGroup(0, 0, 0)
+    ctx.state.balancer.hot[1_027] = HotGroup(0, 0, 0)
     assert list(report_reads(ctx, {}).rates) == [*range(1_024), 1_027]
 
 
@@ -71,7 +71,7 @@ def test_node_tracks_its_1024_hottest_groups_and_the_replicated_ones():
 def test_load_at_the_threshold_requests_balancing(mib_per_s, reads, balance_at, alarm):
     """A read counts as 256 KiB, so 32 reads in the first four seconds are 2 MiB/s."""
     ctx = make_context(balance_mib_per_s=mib_per_s)
-    ctx.state.balance_at = balance_at
+    ctx.state.balancer.balance_at = balance_at
     report_reads(ctx, {add_group(ctx, "A"): reads})
     assert ctx.state.alarm_at == alarm
     assert read_rates.compute_node_load_balancing_threshold(ctx) == mib_per_s * 256_000

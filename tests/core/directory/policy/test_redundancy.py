@@ -145,7 +145,7 @@ def test_refused_copies_of_a_batch_add_up_their_evictions() -> None:
     ctx = d.context()
     for slots in (2, 3):
         refusal = redundancy.handle_replicate(ctx, Replicate(a, ANY, copies=2))
-        assert (summarize(refusal), d.state.pressure) == (
+        assert (summarize(refusal), d.state.evictor.pressure) == (
             ("NoSpace", "has_room", 20),
             {(N2,): slots},
         )
@@ -179,7 +179,7 @@ def test_repair_starts_one_replica() -> None:
     for counters in ({"repairs": 1}, {}):
         assert redundancy.repair_group(d.context(), d.get_group("a")) is Repair.PENDING
         assert d.state.counters == counters
-    assert d.state.repairing == {d.ids["a"]: d.state.copies[d.ids["a"]][1].id}
+    assert d.state.repairs.repairing == {d.ids["a"]: d.state.copies[d.ids["a"]][1].id}
 
 
 @pytest.mark.parametrize(
@@ -202,12 +202,12 @@ def test_repair_outcome_names_its_obstacle(obstacle: str, outcome: Repair) -> No
     {
         "move": lambda: d.start_move("a"),
         "client's replica": lambda: d.execute(Replicate(a, N2)),
-        "failed repair": lambda: d.state.repairing.update({a: NO_COPY}),
+        "failed repair": lambda: d.state.repairs.repairing.update({a: NO_COPY}),
         "leaving": lambda: d.change_group("a", leaving=True),
         "spilled": lambda: (d.change_group("a", wanted_copies=1), d.move_and_commit("a", STORE)),
         "absent": lambda: d.change_copy("a", 0, absent=True),
         "no node": lambda: d.change_node(N2, draining=True),
-        "other repair": lambda: d.state.repairing.update({GroupId(b"x"): NO_COPY}),
+        "other repair": lambda: d.state.repairs.repairing.update({GroupId(b"x"): NO_COPY}),
         "full node": lambda: d.add("x", N2),
     }[obstacle]()
     ctx = d.context()
@@ -234,7 +234,7 @@ def test_repair_evicts_for_the_quota(
             d.pin(name)
     ctx = d.context(quotas=(("t", quota),))
     if situation == "evicting":
-        d.state.quota_pressure["t"] = 0
+        d.state.evictor.quota_pressure["t"] = 0
     assert (redundancy.repair_group(ctx, d.get_group("a")), d.evicted()) == (outcome, evicted)
     assert d.incoming() == ({} if situation else {"a": N2})
 
@@ -270,7 +270,7 @@ def test_pass_starts_when_due_and_two_leases_into_the_term(
     d = make_under_replicated("abc", housekeeping_items=2)
     d.state.started_at = NOW - age
     redundancy.advance_repairs(d.context(), is_due)
-    assert list(d.state.repairing) == sorted(d.ids.values())[:repairs]
+    assert list(d.state.repairs.repairing) == sorted(d.ids.values())[:repairs]
 
 
 def test_pass_continues_in_batches_until_its_end() -> None:
@@ -278,8 +278,8 @@ def test_pass_continues_in_batches_until_its_end() -> None:
     order = sorted(d.ids.values())
     for is_due, after in ((True, order[1]), (False, order[2]), (False, None)):
         redundancy.advance_repairs(d.context(), is_due)
-        assert d.state.repair_after == after
-    assert list(d.state.repairing) == order
+        assert d.state.repairs.repair_after == after
+    assert list(d.state.repairs.repairing) == order
 
 
 def test_blocked_pass_skips_groups_only_once_per_interval() -> None:
@@ -287,7 +287,7 @@ def test_blocked_pass_skips_groups_only_once_per_interval() -> None:
     order = sorted(d.ids.values())
     for is_due, after in ((True, order[1]), (False, order[1]), (True, order[2])):
         redundancy.advance_repairs(d.context(), is_due)
-        assert (d.state.repair_after, list(d.state.repairing)) == (after, order[:1])
+        assert (d.state.repairs.repair_after, list(d.state.repairs.repairing)) == (after, order[:1])
 
 
 @pytest.mark.parametrize(("absent_ms", "incoming"), [(5_999, {}), (6_000, {"a": N3})])
@@ -305,23 +305,23 @@ def test_failed_repair_keeps_its_slot_until_the_next_pass(is_due: bool, remainin
     d = make_under_replicated("abcd")
     for name in "abcd":
         redundancy.repair_group(d.context(), d.get_group(name))
-    done, failed, freed, _ = d.state.repairing.values()
+    done, failed, freed, _ = d.state.repairs.repairing.values()
     d.state.started_at = NOW
     d.report_copy_done(done)
     d.report_copy_failed(failed)
     d.report_copy_lost(freed)
     redundancy.advance_repairs(d.context(), is_due)
-    assert list(d.state.repairing) == [d.ids[name] for name in remaining]
+    assert list(d.state.repairs.repairing) == [d.ids[name] for name in remaining]
 
 
 def test_finished_repair_starts_the_next_and_deleted_group_ends_its_repair() -> None:
     d = StagedDirectory(N1, N2, N3)
     a = d.add("a", copies=3)
     redundancy.repair_group(d.context(), d.get_group("a"))
-    d.report_copy_done(d.state.repairing[a])
-    d.state.repairing[GroupId(b"deleted")] = NO_COPY
+    d.report_copy_done(d.state.repairs.repairing[a])
+    d.state.repairs.repairing[GroupId(b"deleted")] = NO_COPY
     redundancy.advance_repairs(d.context(), is_repair_due=True)
-    assert d.state.repairing == {a: d.state.copies[a][2].id}
+    assert d.state.repairs.repairing == {a: d.state.copies[a][2].id}
 
 
 def test_request_for_copies_of_an_unreadable_group_is_refused() -> None:

@@ -42,7 +42,7 @@ def test_prefix_that_was_requested_before_outlives_the_new_chunks_behind_it():
     document = make_prompt("document", 5)
     ids = tuple(map(group_id, make_cache_keys(document)))
     cluster.call(ENGINE, Ask(Locate("", "", ids, chain=True)))
-    cluster.state.reuse.bonus = {(False, 1, 1): 10_000}  # as learned for chunks that return
+    cluster.state.usage.reuse.bonus = {(False, 1, 1): 10_000}  # as learned for chunks that return
     cluster.serve_request(prompt := document + make_prompt("question", 3), run=16)
     for number in range(30):
         cluster.serve_request(make_prompt(number), run=16)

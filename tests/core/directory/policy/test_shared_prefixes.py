@@ -30,7 +30,7 @@ def queue_prefix(length, children=1, nodes=(N1, N2), **config):
     for number in range(children):
         world.put(f"child {number}", parent=parent)
     state = world.state
-    state.shared_prefixes = {parent: None}
+    state.repairs.shared_prefixes = {parent: None}
     return world, StepContext(
         state, evolve(world.config, **config), 0, revision=state.meta.revision
     )
@@ -41,7 +41,7 @@ def replicate(ctx):
     replicate_shared_prefix(ctx)
     nodes = [copy.node for copies in ctx.state.copies.values() for copy in copies[1:]]
     assert ctx.state.counters.get("head_replicas", 0) == len(nodes)
-    return nodes, bool(ctx.state.shared_prefixes)
+    return nodes, bool(ctx.state.repairs.shared_prefixes)
 
 
 @pytest.mark.parametrize(
@@ -69,10 +69,10 @@ def test_prefix_needs_a_child_per_8_chunks_and_a_sixteenth_of_the_cache(
 def test_prefix_is_replicated_from_its_start_16_groups_at_a_time(budget, replicas):
     _, ctx = queue_prefix(17, 3, groups_max=17 * 16)
     state = ctx.state
-    uses = state.access[HEAD].uses
-    touches = state.touches
+    uses = state.usage.access[HEAD].uses
+    touches = state.usage.touches
     assert replicate(ctx) == ([N2] * 16, True)
-    assert (state.access[HEAD].touch, state.access[HEAD].uses) == (touches + 1, uses)
+    assert (state.usage.access[HEAD].touch, state.usage.access[HEAD].uses) == (touches + 1, uses)
     assert len(state.copies[group_id_of("16")]) == 1
     ctx.config = evolve(ctx.config, groups_max=budget * 16)
     assert replicate(ctx) == replicate(ctx) == ([N2] * replicas, False)
@@ -86,7 +86,7 @@ def test_replicas_of_a_prefix_stay_on_one_node():
 def test_node_that_cannot_reach_the_owner_gets_no_replica():
     _, ctx = queue_prefix(2)
     symptom = Symptom(Part.PEER, ctx.state.nodes[N1].address, "no response")
-    ctx.state.links[N2] = evolve(ctx.state.links[N2], symptoms=(symptom,))
+    ctx.state.membership.links[N2] = evolve(ctx.state.membership.links[N2], symptoms=(symptom,))
     assert replicate(ctx) == ([], False)
 
 

@@ -104,7 +104,7 @@ def test_directory_does_not_busy_poll_while_spills_are_pending() -> None:
         world.put(name)
     for _ in range(5):
         world.tick()
-    assert world.state.evicting_to_low == {N1: False}
+    assert world.state.evictor.evicting_to_low == {N1: False}
     assert world.ready.alarm is not None
     assert world.ready.alarm > world.now
 
@@ -127,7 +127,7 @@ def test_spilled_group_follows_its_evicted_parent(
     eviction._evict_whole_group(ctx, d.get_group("a"))
     eviction.run_eviction(ctx)
     assert d.evicted() == evicted
-    assert set(d.state.unreachable) == {d.ids[name] for name in "bc" if name not in evicted}
+    assert set(d.state.chains.unreachable) == {d.ids[name] for name in "bc" if name not in evicted}
 
 
 @pytest.mark.parametrize(("slots", "evicted"), [(0, ""), (2, ""), (3, "c")])
@@ -137,7 +137,7 @@ def test_victims_beyond_the_spill_window_wait_unless_a_writer_needs_them(
     d = make_full(stores=10, spill=True, spill_moves_max=2)
     assert eviction._evict_at_location(d.context(), N1, slots)
     assert (d.incoming(), d.evicted()) == ({"a": STORE, "b": STORE}, evicted)
-    assert (d.state.evicting_to_low, d.state.counters["spills"]) == ({N1: False}, 2)
+    assert (d.state.evictor.evicting_to_low, d.state.counters["spills"]) == ({N1: False}, 2)
     assert d.get_group("a").cause is Cause.PRESSURE
 
 
@@ -145,7 +145,7 @@ def test_replicas_and_unreachable_groups_are_dropped_instead_of_spilled() -> Non
     d = StagedDirectory(capacity=3, stores=10, spill=True, high=0, low=0)
     d.add("a", N2, N1)
     d.fill("bc")
-    d.state.unreachable[d.ids["b"]] = None
+    d.state.chains.unreachable[d.ids["b"]] = None
     eviction._evict_at_location(d.context(), N1, 0)
     assert (d.nodes_of("a", FREEING), d.evicted(), d.incoming()) == ([N1], "b", {"c": STORE})
     counted = ("replicas_given_up", "evictions", "spills", "moves_begun")

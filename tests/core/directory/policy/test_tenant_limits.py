@@ -26,7 +26,7 @@ INVALID = ("BadRequest", "limits", 0)
 
 def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
     ctx = make_context()
-    ctx.state.throttled = {"t": 1, "u": 2}
+    ctx.state.pacer.throttled = {"t": 1, "u": 2}
     one = TenantLimits("t", 5)
     both = TenantLimits("t", 5, priority="low")
     bodies = SetLimits("t", 5), SetLimits("t", priority="low"), SetLimits("t", 5)
@@ -35,11 +35,11 @@ def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
         LimitsSet(both, 52),
         LimitsSet(both, 52),
     ]
-    assert ctx.state.throttled == {"t": 1, "u": 2}
+    assert ctx.state.pacer.throttled == {"t": 1, "u": 2}
     tenants.handle_set_limits(ctx, SetLimits("t", 0, priority=""))
     assert ctx.persist == [(effects.TENANTS, "t", value) for value in (one, both, None)]
-    assert (ctx.state.tenants, ctx.state.throttled) == ({}, {"u": 2})
-    assert (ctx.state.recounting, ctx.state.alarm_at) == (None, NO_ALARM)
+    assert (ctx.state.tenants, ctx.state.pacer.throttled) == ({}, {"u": 2})
+    assert (ctx.state.evictor.recounting, ctx.state.alarm_at) == (None, NO_ALARM)
 
 
 @pytest.mark.parametrize(
@@ -48,18 +48,18 @@ def test_limits_are_merged_persisted_and_deleted_when_empty() -> None:
 )
 def test_new_write_rate_forgets_reservations(body: SetLimits, kept: str) -> None:
     ctx = make_context()
-    ctx.state.paced = {"t": 1, "u": 1}
-    ctx.state.tickets = {("t", G): 1, ("u", G): 1}
+    ctx.state.pacer.paced = {"t": 1, "u": 1}
+    ctx.state.pacer.tickets = {("t", G): 1, ("u", G): 1}
     tenants.handle_set_limits(ctx, body)
-    assert ctx.state.paced == dict.fromkeys(kept, 1)
-    assert ctx.state.tickets == {(name, G): 1 for name in kept}
+    assert ctx.state.pacer.paced == dict.fromkeys(kept, 1)
+    assert ctx.state.pacer.tickets == {(name, G): 1 for name in kept}
 
 
 @pytest.mark.parametrize("change", [{"quota_bytes": BLOCK}, {"records": 1}])
 def test_new_quota_starts_a_recount(change: dict[str, int]) -> None:
     ctx = make_context(quotas=(("t", 9),))
     tenants.handle_set_limits(ctx, SetLimits("t", **change))
-    assert (ctx.state.recounting, ctx.state.alarm_at) == (b"", NOW)
+    assert (ctx.state.evictor.recounting, ctx.state.alarm_at) == (b"", NOW)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def make_paced(busy_ms: int | None = None) -> StepContext:
     ctx = make_context(write_ms=1_000)
     ctx.state.tenants["t"] = TenantLimits("t", write_bytes_per_s=10 * BLOCK)
     if busy_ms is not None:
-        ctx.state.paced["t"] = (NOW + busy_ms) * MS
+        ctx.state.pacer.paced["t"] = (NOW + busy_ms) * MS
     return ctx
 
 
@@ -109,7 +109,7 @@ def test_puts_start_in_order_after_a_burst() -> None:
     ctx.now += 99
     assert put(ctx, "c") == ("NoSpace", "tenant_limit", 1)
     ctx.now += 1
-    assert (put(ctx, "c"), ctx.state.paced) == (None, {"t": (NOW + 300) * MS})
+    assert (put(ctx, "c"), ctx.state.pacer.paced) == (None, {"t": (NOW + 300) * MS})
 
 
 @pytest.mark.parametrize(
@@ -129,36 +129,36 @@ def test_put_that_would_time_out_reserves_nothing(
 ) -> None:
     ctx = make_paced(busy_ms)
     assert put(ctx, "a", write_ms=write_ms) == ("NoSpace", "tenant_limit", retry_ms)
-    assert list(ctx.state.tickets.values()) == [NOW + busy_ms] * reserved
-    assert ctx.state.paced == {"t": (NOW + busy_ms + 100 * reserved) * MS}
+    assert list(ctx.state.pacer.tickets.values()) == [NOW + busy_ms] * reserved
+    assert ctx.state.pacer.paced == {"t": (NOW + busy_ms + 100 * reserved) * MS}
 
 
 def test_full_reservation_table_admits_only_puts_that_are_due() -> None:
     ctx = make_paced(0)
-    ctx.state.tickets = dict.fromkeys(range(65_534))
+    ctx.state.pacer.tickets = dict.fromkeys(range(65_534))
     assert [(put(ctx, name) or (0,))[-1] for name in "abcd"] == [0, 100, 200, 200]
     ctx.now += 200
-    assert (put(ctx, "e"), len(ctx.state.tickets)) == (None, 65_537)
+    assert (put(ctx, "e"), len(ctx.state.pacer.tickets)) == (None, 65_537)
 
 
 def test_reservations_expire() -> None:
     ctx = make_context()
-    ctx.state.tickets = {("t", G): NOW - 3_000, ("u", G): NOW - 2_999}
-    ctx.state.paced = {"t": (NOW - 100) * MS, "u": (NOW - 100) * MS + 1}
+    ctx.state.pacer.tickets = {("t", G): NOW - 3_000, ("u", G): NOW - 2_999}
+    ctx.state.pacer.paced = {"t": (NOW - 100) * MS, "u": (NOW - 100) * MS + 1}
     tenants.expire_write_reservations(ctx)
-    assert (list(ctx.state.tickets), list(ctx.state.paced)) == ([("u", G)], ["u"])
+    assert (list(ctx.state.pacer.tickets), list(ctx.state.pacer.paced)) == ([("u", G)], ["u"])
 
 
 def test_throttled_requests_count_under_the_limit_that_applies() -> None:
     state = make_paced().state
     tenants.count_throttled_requests(state, "u")
     tenants.count_throttled_requests(state, "t", 0)
-    assert state.throttled == {}
+    assert state.pacer.throttled == {}
     state.tenants["*"] = TenantLimits("*", 1)
     for tenant, requests in (("u", 2**32 - 1), ("u", 2**32), ("t", 2), ("t", -1)):
         tenants.count_throttled_requests(state, tenant, requests)
     tenants.count_throttled_requests(state, "t")
-    assert state.throttled == {"t": 3, "*": 2**32 - 1}
+    assert state.pacer.throttled == {"t": 3, "*": 2**32 - 1}
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_read_limit_is_shared_max_min_fairly(
     for name in (N1, N2, N3, N4, "dead"):
         add_node(ctx, name, alive=name != "dead")
     for name, demand in zip((N1, N2, N3), demands, strict=True):
-        ctx.state.links[name] = NodeLink(demands=(("t", demand, 0),))
+        ctx.state.membership.links[name] = NodeLink(demands=(("t", demand, 0),))
     assert [
         tenants.compute_node_share_of_read_limits(ctx.state, name) for name in (N1, N2, N3, N4)
     ] == [(("*", 250_000), ("t", share)) for share in shares]
@@ -235,12 +235,12 @@ def test_recount_takes_two_batches_per_tick_and_then_requests_eviction() -> None
     ctx = d.context()
     state = d.state
     state.tenants["t"] = TenantLimits("t", quota_bytes=6 * BLOCK)
-    state.recounting = GroupId(b"")
+    state.evictor.recounting = GroupId(b"")
     for count, after, pressure in ((2, order[1], {}), (3, order[2], {}), (3, None, {"t": 0})):
-        quotas.recount_quota_usage_of_next_groups(ctx, state.recounting)
-        assert (state.recounting, state.quota_pressure) == (after, pressure)
+        quotas.recount_quota_usage_of_next_groups(ctx, state.evictor.recounting)
+        assert (state.evictor.recounting, state.evictor.quota_pressure) == (after, pressure)
         assert (state.tenant_slots, state.tenant_records) == ({"t": 2 * count}, {"t": count})
-        assert list(state.unranked) == order[:count]
+        assert list(state.ranking.unranked) == order[:count]
     assert state.alarm_at == NOW
 
 
@@ -250,9 +250,9 @@ def test_only_growth_above_the_watermark_requests_eviction(quota: int, pressure:
     a = d.add("a", slots=2)
     ctx = d.context(quotas=(("t", quota),))
     quotas.update_quota_usage(ctx, d.get_group("a"))
-    assert (d.state.quota_pressure, d.state.charged) == ({}, {a: (2, 1)})
+    assert (d.state.evictor.quota_pressure, d.state.charged) == ({}, {a: (2, 1)})
     quotas.recount_all_quota_usage(d.state, d.config)
-    assert d.state.quota_pressure == pressure
+    assert d.state.evictor.quota_pressure == pressure
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ def test_only_growth_above_the_watermark_requests_eviction(quota: int, pressure:
 def test_copy_over_quota_is_refused(slots: int, refusal: Any, pressure: int) -> None:
     ctx = make_context(quotas=(("t", 10),), high=800)
     ctx.state.tenant_slots["t"] = 7
-    ctx.state.quota_pressure["t"] = 4
+    ctx.state.evictor.quota_pressure["t"] = 4
     assert summarize(capacity.check_quota(ctx, sized_spec("a", slots))) == refusal
-    assert ctx.state.quota_pressure == {"t": pressure}
+    assert ctx.state.evictor.quota_pressure == {"t": pressure}
     assert ctx.state.alarm_at == (NOW if slots in (4, 8) else NO_ALARM)

@@ -20,19 +20,19 @@ A, B, C, D = map(group_id_of, "ABCD")
 def make_used_context(**config):
     """Return a context after 10 uses and 20 puts, in which A was used before."""
     ctx = make_context(**config)
-    ctx.state.touches = 10
-    ctx.state.placed = 20
-    ctx.state.access[add_group(ctx, "A")] = AccessStats(7, 100, 3, 9, 4, 2)
+    ctx.state.usage.touches = 10
+    ctx.state.usage.placed = 20
+    ctx.state.usage.access[add_group(ctx, "A")] = AccessStats(7, 100, 3, 9, 4, 2)
     return ctx
 
 
 def test_use_renews_recency_and_keeps_the_learned_bonus():
     ctx = make_used_context()
     usage.record_group_use(ctx, A, B)
-    assert ctx.state.access == {A: (11, NOW, 4, 24, 4, 2), B: (12, NOW, 1, 20, 0, 0)}
-    assert list(ctx.state.unranked) == [A, B]
+    assert ctx.state.usage.access == {A: (11, NOW, 4, 24, 4, 2), B: (12, NOW, 1, 20, 0, 0)}
+    assert list(ctx.state.ranking.unranked) == [A, B]
     usage.record_group_use(ctx, A, times=5)
-    assert (ctx.state.access[A], ctx.state.touches) == ((13, NOW, 9, 24, 4, 2), 13)
+    assert (ctx.state.usage.access[A], ctx.state.usage.touches) == ((13, NOW, 9, 24, 4, 2), 13)
 
 
 @pytest.mark.parametrize(
@@ -54,10 +54,12 @@ def test_use_of_a_tail_is_saved_once_per_eighth_of_a_turnover(
     state = ctx.state
     state.groups = dict.fromkeys(range(groups))
     state.children = children
-    state.placed = clock
-    state.access[A] = AccessStats(0, 0, 0, last_use + 40, 40, 0)
+    state.usage.placed = clock
+    state.usage.access[A] = AccessStats(0, 0, 0, last_use + 40, 40, 0)
     usage.record_group_use(ctx, A)
-    assert (state.unsaved, state.alarm_at) == (({A: 50}, NOW + 700) if is_saved else ({}, NO_ALARM))
+    assert (state.usage.unsaved, state.alarm_at) == (
+        ({A: 50}, NOW + 700) if is_saved else ({}, NO_ALARM)
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,26 +74,31 @@ def test_new_group_inherits_a_lookup_of_the_last_minute(age_ms, expected):
     ctx = make_used_context()
     state = ctx.state
     if age_ms:
-        state.announced[B] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 7)
+        state.usage.announced[B] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 7)
     usage.record_new_group(ctx, add_group(ctx, "B"))
-    assert state.access[B] == expected
-    assert (state.touches, state.placed, state.announced, state.unranked) == (11, 21, {}, {B: None})
+    assert state.usage.access[B] == expected
+    assert (
+        state.usage.touches,
+        state.usage.placed,
+        state.usage.announced,
+        state.ranking.unranked,
+    ) == (11, 21, {}, {B: None})
 
 
 def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
     ctx = make_used_context()
     state = ctx.state
-    state.reuse.bonus = {(False, 2, 1): 30, (True, 2, 1): -6}
+    state.usage.reuse.bonus = {(False, 2, 1): 30, (True, 2, 1): -6}
     usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
-    assert state.access == {A: (13, NOW, 4, 50, 30, 3)}
-    assert state.announced == {B: (12, NOW, 1, 14, -6, 1), C: (11, NOW, 2, 14, -6, 1)}
-    assert (state.touches, state.counters) == (13, {"prefix_chunks": 3, "prefix_hits": 1})
+    assert state.usage.access == {A: (13, NOW, 4, 50, 30, 3)}
+    assert state.usage.announced == {B: (12, NOW, 1, 14, -6, 1), C: (11, NOW, 2, 14, -6, 1)}
+    assert (state.usage.touches, state.counters) == (13, {"prefix_chunks": 3, "prefix_hits": 1})
 
 
 def test_stored_chunk_ranks_by_its_position_in_the_chain():
     ctx = make_used_context()
     usage.record_chain_use(ctx, [B, A], 0, [B, A])
-    assert (ctx.state.announced[B].touch, ctx.state.access[A].touch) == (12, 11)
+    assert (ctx.state.usage.announced[B].touch, ctx.state.usage.access[A].touch) == (12, 11)
 
 
 @pytest.mark.parametrize(
@@ -101,13 +108,15 @@ def test_stored_chunk_ranks_by_its_position_in_the_chain():
 def test_retried_lookup_does_not_train_the_model(policy, age_ms, is_learned):
     ctx = make_used_context(eviction=policy)
     state = ctx.state
-    state.placed = 64
-    state.announced[C] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 1)
+    state.usage.placed = 64
+    state.usage.announced[C] = MissedChunk(8, NOW - age_ms, 5, 30, 6, 1)
     usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
-    assert state.reuse.period == is_learned
-    assert [state.access[A][4:], state.announced[B][4:], state.announced[C][4:]] == (
-        [(0, 3), (0, 2), (0, 2)] if is_learned else [(4, 2), (0, 0), (6, 1)]
-    )
+    assert state.usage.reuse.period == is_learned
+    assert [
+        state.usage.access[A][4:],
+        state.usage.announced[B][4:],
+        state.usage.announced[C][4:],
+    ] == ([(0, 3), (0, 2), (0, 2)] if is_learned else [(4, 2), (0, 0), (6, 1)])
 
 
 def test_lookup_does_not_touch_the_groups_of_another_tenant():
@@ -116,23 +125,23 @@ def test_lookup_does_not_touch_the_groups_of_another_tenant():
     add_group(ctx, "B", tenant="u")
     for chain in ([A], [A, B, C]):
         usage.record_chain_use(ctx, chain, 0, chain)
-    assert ctx.state.access == {A: (7, 100, 3, 9, 4, 2), B: (12, NOW, 1, 20, 0, 1)}
-    assert list(ctx.state.announced) == [C]
+    assert ctx.state.usage.access == {A: (7, 100, 3, 9, 4, 2), B: (12, NOW, 1, 20, 0, 1)}
+    assert list(ctx.state.usage.announced) == [C]
 
 
 @pytest.mark.parametrize(("needs_window", "value"), [(False, 70), (True, 20)])
 def test_chain_that_needs_a_window_gets_no_bonus(needs_window, value):
     ctx = make_used_context(eviction="adaptive")
-    ctx.state.reuse.bonus = dict.fromkeys(product((False, True), range(7), range(4)), 50)
+    ctx.state.usage.reuse.bonus = dict.fromkeys(product((False, True), range(7), range(4)), 50)
     lookup = Locate("client", "token", (A, B), chain=True, needs_window=needs_window)
     update_access_stats_and_prefetch(ctx, lookup, lookup.groups, [])
-    assert ctx.state.access[A].value == ctx.state.announced[B].value == value
+    assert ctx.state.usage.access[A].value == ctx.state.usage.announced[B].value == value
     assert ctx.state.counters["prefix_chunks"] == 2
 
 
 def test_directory_remembers_the_last_65536_missed_chunks():
     ctx = make_context()
-    announced = ctx.state.announced = OrderedDict.fromkeys(range(65_536))
+    announced = ctx.state.usage.announced = OrderedDict.fromkeys(range(65_536))
     usage.record_chain_use(ctx, [A, B], 0, [A, B])
     assert (len(announced), next(iter(announced)), next(reversed(announced))) == (65_536, 2, B)
 
@@ -162,11 +171,11 @@ def test_capacity_counts_serving_nodes_and_spilled_data(config, used, expected):
 def test_last_uses_are_persisted_in_batches():
     ctx = make_context(housekeeping_items=2)
     state = ctx.state
-    state.unsaved = {
+    state.usage.unsaved = {
         add_group(ctx, name): used for name, used in zip("ABC", (7, 8, 9), strict=False)
     }
     usage.persist_last_access_times(ctx)
-    assert (state.last_used, state.unsaved) == ({A: 7, B: 8}, {C: 9})
+    assert (state.last_used, state.usage.unsaved) == ({A: 7, B: 8}, {C: 9})
     assert ctx.persist == [
         (effects.GROUPS, group, GroupRecord(state.groups[group], state.copies[group], used))
         for group, used in ((A, 7), (B, 8))
@@ -182,5 +191,7 @@ def test_restart_orders_groups_by_saved_use_or_creation():
     state.last_used = {A: 9, B: 1}
     state.meta = evolve(state.meta, clock_ms=77)
     usage.rebuild_access_stats(state)
-    assert state.access == {group: (n, 77, 0, n, 0, 0) for n, group in enumerate((D, C, B, A), 1)}
-    assert (state.touches, state.placed, state.reuse.period_began) == (4, 4, 4)
+    assert state.usage.access == {
+        group: (n, 77, 0, n, 0, 0) for n, group in enumerate((D, C, B, A), 1)
+    }
+    assert (state.usage.touches, state.usage.placed, state.usage.reuse.period_began) == (4, 4, 4)

@@ -47,7 +47,7 @@ def test_copy_limit_counts_once_half_is_used(
         stores=(StoreSpec(S2, 1), StoreSpec(STORE, 100 - short)), scan_objects_max=copies_max
     )
     add_node(ctx, N1, copies_max=copies_max)
-    ctx.state.links[N1] = NodeLink(tiers=(TierFill(Tier.DRAM, 100, short=short),))
+    ctx.state.membership.links[N1] = NodeLink(tiers=(TierFill(Tier.DRAM, 100, short=short),))
     for location in (N1, STORE):
         ctx.state.used[location] = 10
         ctx.state.copies_at[location] = dict.fromkeys(range(3))
@@ -62,10 +62,10 @@ def test_failing_store_discounts_space_that_is_being_freed(
     d = StagedDirectory(high=805)
     state = d.state
     state.used[N1] = 90
-    state.claimed[N1] = 8
+    state.admission.claimed[N1] = 8
     state.leaving[N1] = 10
     state.freeing[N1] = 5
-    state.stuck_freeing[N1] = 2
+    state.stuck_space.stuck_freeing[N1] = 2
     d.fail(N1, part)
     assert capacity.compute_slot_shortfall(d.context(), N1, 14) == shortfall
     assert capacity.slots_above_watermark(d.context(), N1, 14) == above
@@ -121,9 +121,9 @@ def test_transfer_window_adapts_to_latency(
     before: int | None, took_ms: int, moves_max: int, after: int
 ) -> None:
     ctx = make_context(spill_moves_max=moves_max)
-    ctx.state.transfer_windows = {} if before is None else {N1: before}
+    ctx.state.loader.transfer_windows = {} if before is None else {N1: before}
     capacity.adapt_transfer_window(ctx, N1, took_ms)
-    assert ctx.state.transfer_windows == {N1: after}
+    assert ctx.state.loader.transfer_windows == {N1: after}
 
 
 def test_candidates_are_ordered_by_preference_fill_and_name() -> None:
@@ -142,9 +142,13 @@ def test_only_lack_of_space_requests_eviction() -> None:
     other = Refusal("Pinned")
     assert [capacity.request_eviction(ctx, other, 3, nodes) for nodes in ((), (N1,))] == [other] * 2
     assert "no node" in capacity.request_eviction(ctx, full, 3, ()).detail
-    assert (state.counters, state.pressure, state.alarm_at) == ({"room_in_vain": 1}, {}, NO_ALARM)
+    assert (state.counters, state.evictor.pressure, state.alarm_at) == (
+        {"room_in_vain": 1},
+        {},
+        NO_ALARM,
+    )
     assert [capacity.request_eviction(ctx, full, slots, (N1,)) for slots in (3, 2)] == [full] * 2
-    assert (state.pressure, state.alarm_at) == ({(N1,): 3}, NOW)
+    assert (state.evictor.pressure, state.alarm_at) == ({(N1,): 3}, NOW)
 
 
 @pytest.mark.parametrize(
@@ -157,6 +161,6 @@ def test_record_eviction_starts_at_the_high_watermark(
     ctx = make_context(groups_max=10, high=800)
     ctx.state.groups = dict.fromkeys(range(groups))
     assert capacity.is_at_group_limit(ctx) is full
-    assert (ctx.state.pressure, ctx.state.alarm_at) == (
+    assert (ctx.state.evictor.pressure, ctx.state.alarm_at) == (
         ({(): 0}, NOW) if evicts else ({}, NO_ALARM)
     )

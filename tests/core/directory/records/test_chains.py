@@ -32,7 +32,7 @@ def test_evicted_parent_takes_its_spilled_descendants():
     world.step(world.next_command(commands.Create(make_spec("X", 10), wait=True)))
     world.tick()
     assert list_cached(world, "ABC") == ""
-    assert not world.state.unreachable
+    assert not world.state.chains.unreachable
 
 
 def test_parent_of_spilled_chunks_outlasts_newer_tails():
@@ -49,7 +49,7 @@ def test_explicit_eviction_keeps_descendants_and_a_restart_recounts_them():
     for _ in range(2):
         world.tick()
         assert list_cached(world, "ABC") == "BC"
-        assert len(world.state.unreachable) == 2
+        assert len(world.state.chains.unreachable) == 2
         world.restart()
 
 

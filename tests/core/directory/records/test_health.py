@@ -20,7 +20,7 @@ S2 = NodeName("s2")
 
 
 def report_health_problem(world, node, part, subject=""):
-    number = world.state.numbers.get(node, 0)
+    number = world.state.membership.numbers.get(node, 0)
     symptoms = (Symptom(part, subject, ""),)
     world.step(
         Heartbeat(

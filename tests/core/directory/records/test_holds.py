@@ -95,10 +95,10 @@ def test_release_of_the_last_pin_resumes_eviction_and_drains(pins: int, blocked:
     hold, *_ = [d.pin("a") for _ in range(pins)]
     ctx = d.context()
     state = d.state
-    state.eviction_blocked = blocked
-    state.futile_visits = {N1: 1}
+    state.evictor.eviction_blocked = blocked
+    state.drains.futile_visits = {N1: 1}
     holds.delete_hold(ctx, state.holds[hold])
-    assert (state.futile_visits, state.unranked) == (
+    assert (state.drains.futile_visits, state.ranking.unranked) == (
         ({}, {a: None}) if pins == 1 else ({N1: 1}, {})
     )
     assert state.alarm_at == (NOW if pins == 1 and blocked else NO_ALARM)

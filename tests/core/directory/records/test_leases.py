@@ -84,7 +84,7 @@ def test_first_session_message_after_restart_deletes_saved_deadline(
     world.step(message)
     assert ("session_leases", session) in list_written_keys(world)
     assert session not in world.state.session_leases
-    assert world.state.session_due[session] == world.state.meta.clock_ms + LEASE_MS
+    assert world.state.leases.session_due[session] == world.state.meta.clock_ms + LEASE_MS
     world.step(message)
     assert ("session_leases", session) not in list_written_keys(world)
 
@@ -93,7 +93,7 @@ def test_restart_persists_leases_of_live_nodes_only(world: DirectoryHarness) -> 
     world.expire_node_lease(N1)
     world.restart()
     assert list(world.state.nodes) == [N1, N2]
-    assert set(world.state.node_leases) == set(world.state.node_due) == {N2}
+    assert set(world.state.node_leases) == set(world.state.leases.node_due) == {N2}
 
 
 @pytest.mark.parametrize("silent", ["session", "node"])
@@ -157,7 +157,7 @@ def test_later_restarts_do_not_extend_silent_session_lease(world: DirectoryHarne
     world.restart()
     expiry = world.state.meta.clock_ms + LEASE_MS
     while session in world.state.sessions:
-        assert world.state.session_due[session] == expiry
+        assert world.state.leases.session_due[session] == expiry
         world.advance(500, alive=False)
         world.open_session()  # forces a commit, which saves the clock before the restart
         world.restart()

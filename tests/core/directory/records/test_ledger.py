@@ -97,10 +97,13 @@ def test_copies_of_unfinished_transfers_may_be_stuck(
         if history == "failed":
             d.report_copy_failed(move)
     d.execute(Evict(a))
-    assert d.state.stuck_freeing == stuck
-    d.state.slow_to_free = dict.fromkeys([N1, N2])
+    assert d.state.stuck_space.stuck_freeing == stuck
+    d.state.admission.slow_to_free = dict.fromkeys([N1, N2])
     d.report_freed(d.state.copies[a][0].id)
-    assert (d.state.stuck_freeing.get(N1, 0), list(d.state.slow_to_free)) == (0, [N2])
+    assert (d.state.stuck_space.stuck_freeing.get(N1, 0), list(d.state.admission.slow_to_free)) == (
+        0,
+        [N2],
+    )
 
 
 def test_deleted_group_leaves_no_soft_state() -> None:
@@ -112,7 +115,7 @@ def test_deleted_group_leaves_no_soft_state() -> None:
     d.execute(Evict(a))
     state.hints[copy] = Tier.SSD
     d.report_freed(copy)
-    state.unsaved[a] = state.last_used[a] = state.shared_prefixes[a] = 1
+    state.usage.unsaved[a] = state.last_used[a] = state.repairs.shared_prefixes[a] = 1
     ctx = d.context()
     assert ledger.delete_group_record(ctx, d.get_group("a")) is None
     assert (ctx.revision, list(ctx.touched)) == (state.meta.revision + 1, [a])
@@ -160,7 +163,7 @@ def test_resent_orders_name_the_source_and_the_time_left() -> None:
     replica = d.execute(Replicate(a, N2, 9)).copy
     fetch = orders.Fetch(replica, group.spec, MANIFEST, stored.id, STORE, Peer(""), Tier.DRAM, 9)
     assert [(send.target, send.message.body) for send in d.ready.send] == [("node/n2", fetch)]
-    assert (d.state.loading, d.state.ordered[replica]) == ({N2: 1}, d.state.numbers[N2])
+    assert (d.state.loading, d.state.ordered[replica]) == ({N2: 1}, d.state.membership.numbers[N2])
 
 
 @pytest.mark.parametrize(("awaited", "lister", "page"), [(ANY, N1, 3), (N1, N1, 1), (ANY, N2, 1)])
@@ -170,10 +173,10 @@ def test_listing_continues_only_with_the_steward_that_answered(
     ctx = make_context()
     add_node(ctx, N1)
     listing = ScanProgress(lister, 1, 1, [], 3)
-    ctx.state.scans[STORE] = OrderedScan(awaited, 1, 1, 1, listing=listing)
+    ctx.state.store_watch.scans[STORE] = OrderedScan(awaited, 1, 1, 1, listing=listing)
     ledger.send_store_scan_order(ctx, STORE, N1, 77, (GONE,))
     assert [send.message.body for send in ctx.send] == [orders.Scan(STORE, (GONE,), False, page)]
-    assert ctx.state.scans[STORE] == OrderedScan(
+    assert ctx.state.store_watch.scans[STORE] == OrderedScan(
         N1, 1, 50, 77, (GONE,), listing=listing if page > 1 else None
     )
 
@@ -211,10 +214,10 @@ def test_children_are_indexed_until_they_are_evicted() -> None:
     d.context()
     d.execute(Evict(a))
     assert (state.first_child, state.other_children) == ({}, {parent: {c: None}})
-    assert (state.children, state.prioritized, parent in state.unranked) == (
+    assert (state.children, state.prioritized, parent in state.ranking.unranked) == (
         {parent: 1},
         {"t": 1},
         True,
     )
     d.execute(Evict(parent))
-    assert (state.chain_checks, state.alarm_at) == ({c: False}, NOW)
+    assert (state.chains.chain_checks, state.alarm_at) == ({c: False}, NOW)

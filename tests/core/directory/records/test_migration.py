@@ -394,7 +394,7 @@ def test_replicate_to_full_node_is_refused_and_starts_eviction() -> None:
     world.put("A", N1)
     world.put("B", N2)
     world.expect_refusal(commands.Replicate(group_id_of("A"), N2), "NoSpace")
-    assert world.state.pressure == {(N2,): 1}
+    assert world.state.evictor.pressure == {(N2,): 1}
     world.tick()
     assert world.is_in_state("B", State.EVICTING)
 
@@ -403,6 +403,6 @@ def test_unreachable_store_is_not_scanned() -> None:
     """Recording a scan that no node received would delay the first scan after a node returns."""
     world = DirectoryHarness(N1, stores=10)
     world.expire_node_lease(N1)
-    world.state.scans.clear()
+    world.state.store_watch.scans.clear()
     world.advance(2 * world.config.scan_ms, alive=False)
-    assert not world.state.scans
+    assert not world.state.store_watch.scans

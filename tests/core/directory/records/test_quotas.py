@@ -97,7 +97,7 @@ def test_quota_evicts_nothing_if_no_node_accepts_group() -> None:
     world.execute(commands.Drain(N1))
     world.expect_refusal(commands.Create(make_spec("B")), "NoSpace")
     assert world.state.counters["room_in_vain"] == 1
-    assert not world.state.quota_pressure
+    assert not world.state.evictor.quota_pressure
 
 
 def test_group_larger_than_quota_is_refused() -> None:
@@ -145,9 +145,9 @@ def test_tenants_over_watermark_are_handled_in_batches() -> None:
             created = world.execute(commands.Create(make_tenant_spec(tenant, name), N1))
             world.report_write_verified(created.copy)
             world.execute(commands.Unpin(created.hold))
-    assert set(world.state.quota_pressure) == set("abcdef")
+    assert set(world.state.evictor.quota_pressure) == set("abcdef")
     world.tick()
-    assert set(world.state.quota_pressure) == set("ef")
+    assert set(world.state.evictor.quota_pressure) == set("ef")
     assert world.ready.alarm == world.now
     world.tick()
     assert world.state.tenant_slots == dict.fromkeys("abcdef", 1)

@@ -14,10 +14,11 @@ from pinfold.core.answers import (
     ReplicaDropped,
 )
 from pinfold.core.commands import CancelMove, DropReplica, Evict, Move, Replicate
-from pinfold.core.directory.records import indexes, migration, replicas
+from pinfold.core.directory.records import migration, replicas
 from pinfold.core.directory.state import SELF_KEY, PendingWork, Restored
 from pinfold.core.ids import NO_COPY, RETIRING, Cause, CopyId, GroupId, NodeName, Reason, Tier
 from pinfold.core.reports import Part
+from pinfold.core.sorted_ids import discard_sorted
 from tests.support.bare_directory import NOW
 from tests.support.directory_harness import MANIFEST, N1, N2, N3, OTHER_MANIFEST, STORE
 from tests.support.staged_directory import N4, StagedDirectory, summarize
@@ -155,7 +156,7 @@ def test_cause_of_a_move_decides_what_follows_its_commit(
         is None
     )
     assert (d.state.copies[a][0].due, d.state.alarm_at) == (NOW + grace_ms, NOW + alarm_ms)
-    assert (d.state.counters, d.state.fresh) == ({"moves_committed": 1}, {})
+    assert (d.state.counters, d.state.loader.fresh) == ({"moves_committed": 1}, {})
 
 
 @pytest.mark.parametrize(("manifest", "fresh"), [(MANIFEST, [G, "a"]), (OTHER_MANIFEST, ["a", G])])
@@ -163,13 +164,13 @@ def test_loaded_group_becomes_the_freshest(manifest: bytes, fresh: list[Any]) ->
     d = StagedDirectory(stores=1)
     a = d.add("a")
     d.move_and_commit("a", STORE)
-    d.state.unreachable_stores[STORE] = NOW
+    d.state.store_watch.unreachable_stores[STORE] = NOW
     copy = d.get_copy(d.execute(Replicate(a, N2)).copy)
-    d.state.fresh = {a: 0, G: 0}
+    d.state.loader.fresh = {a: 0, G: 0}
     migration.on_copy_transfer_completed(d.context(), d.get_group("a"), copy, manifest)
-    assert list(d.state.fresh) == [d.ids.get(name, G) for name in fresh]
-    assert (d.state.fresh[a], d.state.counters) == (NOW if manifest == MANIFEST else 0, {})
-    assert (d.state.sought, d.incoming()) == ({a: None}, {})
+    assert list(d.state.loader.fresh) == [d.ids.get(name, G) for name in fresh]
+    assert (d.state.loader.fresh[a], d.state.counters) == (NOW if manifest == MANIFEST else 0, {})
+    assert (d.state.store_watch.sought, d.incoming()) == ({a: None}, {})
 
 
 @pytest.mark.parametrize(
@@ -209,7 +210,7 @@ def test_spill_frees_promised_replicas_too(cause: Cause, copies: int, replica_le
 @pytest.mark.parametrize("item", range(8))
 def test_discard_removes_only_a_present_id(item: int) -> None:
     sublists = [[1, 2], [4, 5, 6]]
-    indexes.discard_sorted(sublists, item)
+    discard_sorted(sublists, item)
     assert [each for part in sublists for each in part] == [
         each for each in (1, 2, 4, 5, 6) if each != item
     ]

@@ -70,7 +70,7 @@ def test_node_is_not_ready_until_unknown_copies_are_identified(
     world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry(make_unrecorded_copy_id(1))]
     )
-    assert not world_after_metadata_restore.state.links[N2].ready
+    assert not world_after_metadata_restore.state.membership.links[N2].ready
     assert world_after_metadata_restore.sent_orders(orders.Identify) == [
         orders.Identify((make_unrecorded_copy_id(1),))
     ]
@@ -78,7 +78,7 @@ def test_node_is_not_ready_until_unknown_copies_are_identified(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
     assert world_after_metadata_restore.is_in_state("B", State.LOCAL)
-    assert world_after_metadata_restore.state.links[N2].ready
+    assert world_after_metadata_restore.state.membership.links[N2].ready
     assert world_after_metadata_restore.sent_orders(orders.Free) == []
 
 
@@ -88,7 +88,7 @@ def test_copies_are_adopted_before_whole_inventory_has_arrived(
 ) -> None:
     world_after_metadata_restore.register(N2, ready=False)
     term = world_after_metadata_restore.state.meta.term
-    number = world_after_metadata_restore.state.numbers.get(N2, 0)
+    number = world_after_metadata_restore.state.membership.numbers.get(N2, 0)
     entries = (
         make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B"),
         make_inventory_entry_with_spec(make_unrecorded_copy_id(9), "C", b""),
@@ -252,7 +252,7 @@ def test_write_after_restore_wins_over_unrecorded_copy(
 ) -> None:
     world_after_metadata_restore.register(N1, ready=False)
     world_after_metadata_restore.send_inventory(N1, [])
-    assert world_after_metadata_restore.state.links[N1].ready
+    assert world_after_metadata_restore.state.membership.links[N1].ready
     written = world_after_metadata_restore.put("A", manifest=OTHER_MANIFEST)
     world_after_metadata_restore.register(N2, ready=False)
     world_after_metadata_restore.send_inventory(
@@ -366,7 +366,7 @@ def test_unreadable_copy_is_adopted_once_verified(
             )
         ],
     )
-    assert world_after_metadata_restore.state.links[N2].ready
+    assert world_after_metadata_restore.state.membership.links[N2].ready
     world_after_metadata_restore.send_inventory(
         N2, [make_inventory_entry_with_spec(make_unrecorded_copy_id(1), "B")]
     )
@@ -445,7 +445,7 @@ def test_unrecorded_store_objects_are_identified_and_adopted(
     )
 
     def report_scan(*entries: InventoryEntry) -> None:
-        number = world_after_metadata_restore.state.scans[STORE].number
+        number = world_after_metadata_restore.state.store_watch.scans[STORE].number
         objects = (make_unrecorded_copy_id(1), make_unrecorded_copy_id(2))
         world_after_metadata_restore.send_node_report(
             N1,
@@ -475,7 +475,7 @@ def test_one_store_scan_identifies_all_unrecorded_objects(
     world_after_metadata_restore.register(N1)
     world_after_metadata_restore.advance(1_000)
     objects = tuple([CopyId(0, 1, number) for number in range(1_000)])
-    number = world_after_metadata_restore.state.scans[STORE].number
+    number = world_after_metadata_restore.state.store_watch.scans[STORE].number
     world_after_metadata_restore.send_node_report(
         N1,
         reports.StoreScanned(STORE, world_after_metadata_restore.state.meta.term, number, objects),
@@ -515,23 +515,23 @@ def test_repeated_inventory_does_not_revive_evicted_group(
 def test_identify_orders_are_paged_and_do_not_count_as_mutating(monkeypatch):
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 2)
     ctx, _ = make_scene()
-    link = ctx.state.links[N3]
+    link = ctx.state.membership.links[N3]
     adoption.request_inventory_of_copies(ctx, N3, [U1, U2, U3])
-    assert ctx.state.links[N3] == evolve(link, identify_numbers=(20, 21), pages=((U3,),))
+    assert ctx.state.membership.links[N3] == evolve(link, identify_numbers=(20, 21), pages=((U3,),))
     adoption.request_next_inventory_page(ctx, N3, ((U3,),))
-    assert ctx.state.links[N3] == evolve(link, identify_numbers=(20, 22))
+    assert ctx.state.membership.links[N3] == evolve(link, identify_numbers=(20, 22))
     assert list_orders(ctx) == [(N3, orders.Identify((U1, U2), True)), (N3, orders.Identify((U3,)))]
     assert adoption.last_mutating_order_sequence_number(ctx.state, N3) == 20
-    ctx.state.numbers[N3] = 23
+    ctx.state.membership.numbers[N3] = 23
     assert adoption.last_mutating_order_sequence_number(ctx.state, N3) == 23
     assert adoption.last_mutating_order_sequence_number(ctx.state, "unknown") == 0
 
 
 def test_first_identify_order_creates_the_link():
     ctx, _ = make_scene()
-    del ctx.state.links[N3]
+    del ctx.state.membership.links[N3]
     adoption.request_inventory_of_copies(ctx, N3, [U1])
-    assert ctx.state.links[N3] == NodeLink(identify_numbers=(20, 21))
+    assert ctx.state.membership.links[N3] == NodeLink(identify_numbers=(20, 21))
 
 
 @pytest.mark.parametrize(
@@ -596,7 +596,7 @@ def test_node_that_adoption_overfills_is_marked_for_eviction(capacity, shrunk):
     ctx, _ = make_restored_scene()
     ctx.state.nodes[N3] = evolve(ctx.state.nodes[N3], capacity=capacity)
     assert adoption._adopt_copy(ctx, N3, False, ENTRY)
-    assert ctx.state.shrunk == shrunk
+    assert ctx.state.membership.shrunk == shrunk
 
 
 @pytest.mark.parametrize(
@@ -650,7 +650,7 @@ def test_one_order_identifies_1024_copies_or_looks_up_2048_objects():
     ctx, ids = make_restored_scene()
     unknown = [CopyId(0, 400, number) for number in range(2_049)]
     adoption.request_inventory_of_copies(ctx, N3, unknown)
-    ctx.state.scans[STORE] = SCAN
+    ctx.state.store_watch.scans[STORE] = SCAN
     report_listing(ctx, ids["stored"], ids["load_source"], *unknown)
     (_, identify), (_, scan) = list_orders(ctx)
     assert (identify.copies, scan.sought) == (tuple(unknown[:1_024]), tuple(unknown[:2_048]))

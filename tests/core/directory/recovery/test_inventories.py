@@ -113,7 +113,7 @@ def test_copy_missing_from_inventory_taken_before_its_creation_is_kept(
     See "Delayed inventory" in why.md.
     """
     world.put("A")
-    order_number = world.state.numbers.get(N2, 0)
+    order_number = world.state.membership.numbers.get(N2, 0)
     move = world.start_move("A")
     world.report_copy_done(move)
     world.send_inventory(N2, [], number=order_number)
@@ -156,7 +156,7 @@ def test_copy_missing_from_inventory_of_other_term_is_kept(
     world.restart()
     world.send_inventory(N1, [], term=term, number=100)
     assert world.role_of(copy) is Role.AUTHORITATIVE
-    assert not world.state.links[N1].ready
+    assert not world.state.membership.links[N1].ready
 
 
 def test_readable_copy_missing_from_current_inventory_is_lost(world: DirectoryHarness) -> None:
@@ -284,18 +284,18 @@ def test_late_message_of_old_inventory_does_not_replace_newer_inventory(
     send_inventory_part(world, 0, 2, snapshot=50)
     send_inventory_part(world, 1, 2, make_inventory_entry(copies[1]), snapshot=51)
     assert all(world.role_of(copy) is Role.AUTHORITATIVE for copy in copies)
-    assert N1 not in world.state.partial_inventories, (
+    assert N1 not in world.state.inventories.partial_inventories, (
         "the parts of a complete inventory are discarded"
     )
     send_inventory_part(world, 0, 2, snapshot=50)
-    assert N1 in world.state.partial_inventories, "a later part starts a new inventory"
+    assert N1 in world.state.inventories.partial_inventories, "a later part starts a new inventory"
 
 
 def test_lease_expiry_discards_partial_inventory(world: DirectoryHarness) -> None:
     copy = world.put("A")
     send_inventory_part(world, 0, 2)
     world.expire_node_lease(N1)
-    assert N1 not in world.state.partial_inventories
+    assert N1 not in world.state.inventories.partial_inventories
     world.register(N1, ready=False)
     send_inventory_part(world, 1, 2)
     assert world.role_of(copy) is Role.AUTHORITATIVE
@@ -309,7 +309,7 @@ def test_inventory_message_with_invalid_index_or_count_is_dropped(
     send_inventory_part(world, index, parts)
     assert world.role_of(copy) is Role.AUTHORITATIVE
     assert world.get_counter("bad_inventories") == 1
-    assert not world.state.partial_inventories
+    assert not world.state.inventories.partial_inventories
 
 
 def test_unrecorded_copy_with_past_id_is_freed_as_garbage(world: DirectoryHarness) -> None:
@@ -398,7 +398,7 @@ def test_copy_being_deleted_is_not_lost_if_inventory_omits_it(world: DirectoryHa
 def test_inventory_does_not_clear_nodes_stuck_operation_warnings(world: DirectoryHarness) -> None:
     world.step(reports.Heartbeat(N1, world.incarnation_of(N1), 1, 0, stuck=("check 7",)))
     world.send_inventory(N1)
-    assert world.state.links[N1].stuck == ("check 7",)
+    assert world.state.membership.links[N1].stuck == ("check 7",)
 
 
 def describe(copy, name="new", manifest=MANIFEST):
@@ -411,7 +411,7 @@ def test_copies_freed_during_an_inventory_are_remembered(table):
     getattr(ctx.state, table)[N1] = None
     for name in ("freeing", "spill_source"):
         apply_fact(ctx, N1, Freed(ids[name]))
-    assert list(ctx.state.freed_during_inventory[N1]) == [
+    assert list(ctx.state.inventories.freed_during_inventory[N1]) == [
         ids[name] for name in ("freeing", "spill_source")
     ]
     assert ctx.state.groups[group_id_of("freeing")].reason is Reason.EVICTED
@@ -495,7 +495,7 @@ def test_inventory_part_must_be_in_range(part, parts, is_bad):
     ctx, _ = make_scene(inventory_parts_max=3)
     send_inventory(ctx, part=part, parts=parts)
     assert ctx.state.counters == ({"bad_inventories": 1} if is_bad else {})
-    assert (N3 in ctx.state.partial_inventories) is not is_bad
+    assert (N3 in ctx.state.inventories.partial_inventories) is not is_bad
 
 
 @pytest.mark.parametrize(
@@ -512,32 +512,35 @@ def test_inventory_part_must_be_in_range(part, parts, is_bad):
 def test_part_joins_its_own_inventory_and_replaces_an_older_one(change, kept):
     ctx, _ = make_scene()
     partial = PartialInventory(ctx.state.nodes[N3].incarnation, 2, LAST_ORDER, 7, ((0, ()),))
-    ctx.state.partial_inventories[N3] = evolve(partial, **change)
+    ctx.state.inventories.partial_inventories[N3] = evolve(partial, **change)
     for _ in range(2):
         send_inventory(ctx, part=1, parts=3)
-    assert [part for part, _ in ctx.state.partial_inventories[N3].parts] == kept
+    assert [part for part, _ in ctx.state.inventories.partial_inventories[N3].parts] == kept
 
 
 @pytest.mark.parametrize(("term", "number", "seen"), [(2, 9, 9), (2, 3, 5), (1, 9, 5)])
 @pytest.mark.parametrize("was_ready", [False, True])
 def test_inventory_of_this_term_makes_the_node_ready(term, number, seen, was_ready):
     ctx, _ = make_scene()
-    ctx.state.links[N3] = NodeLink(5, 1, was_ready, has_unknown_copies=True)
-    ctx.state.futile_visits[N1] = 1
+    ctx.state.membership.links[N3] = NodeLink(5, 1, was_ready, has_unknown_copies=True)
+    ctx.state.drains.futile_visits[N1] = 1
     send_inventory(ctx, term=term, number=number, erased=8)
     link = (
         NodeLink(seen, ctx.now, True, erased=8)
         if term == 2
         else NodeLink(5, 1, was_ready, erased=8)
     )
-    assert (ctx.state.links[N3], N1 in ctx.state.futile_visits) == (link, was_ready or term != 2)
+    assert (ctx.state.membership.links[N3], N1 in ctx.state.drains.futile_visits) == (
+        link,
+        was_ready or term != 2,
+    )
 
 
 def test_unknown_entries_of_all_parts_are_freed_in_order_unless_already_going():
     ctx, _ = make_scene()
     gone = CopyId(0, 404, 0)
     going = CopyId(0, 405, 0)
-    ctx.state.freed_during_inventory[N3] = {gone: None}
+    ctx.state.inventories.freed_during_inventory[N3] = {gone: None}
     send_inventory(
         ctx,
         *map(make_inventory_entry, (U2, gone)),
@@ -548,7 +551,11 @@ def test_unknown_entries_of_all_parts_are_freed_in_order_unless_already_going():
     send_inventory(ctx, make_inventory_entry(U1), parts=2)
     state = ctx.state
     assert list_orders(ctx) == [(N3, orders.Free(U1)), (N3, orders.Free(U2))]
-    assert (state.partial_inventories, state.comparing, state.freed_during_inventory) == (
+    assert (
+        state.inventories.partial_inventories,
+        state.inventories.comparing,
+        state.inventories.freed_during_inventory,
+    ) == (
         {},
         {},
         {},
@@ -560,9 +567,11 @@ def test_step_compares_a_limited_number_of_batches(is_awaited, left):
     ctx, _ = make_scene()
     if is_awaited:
         ctx.state.restored[SELF_KEY] = RESTORE
-    ctx.state.comparing[N3] = evolve(COMPARISON, parts=((),) * (8 + 2))
+    ctx.state.inventories.comparing[N3] = evolve(COMPARISON, parts=((),) * (8 + 2))
     reconcile.compare_inventory_batch(ctx, N3)
-    assert [len(each.parts) for each in ctx.state.comparing.values()] == ([left] if left else [])
+    assert [len(each.parts) for each in ctx.state.inventories.comparing.values()] == (
+        [left] if left else []
+    )
     assert ctx.state.alarm_at == (ctx.now if left else NO_ALARM)
 
 
@@ -577,9 +586,12 @@ def test_step_stops_comparing_at_its_write_limit(extra):
         make_inventory_entry(ids[name], Condition.RESERVED) for name in ("loading", "moving")
     )
     lost = make_inventory_entry(ids["replica"], Condition.FREEING)
-    ctx.state.comparing[N2] = evolve(COMPARISON, parts=((loading,), (lost,), (moving,)))
+    ctx.state.inventories.comparing[N2] = evolve(COMPARISON, parts=((loading,), (lost,), (moving,)))
     reconcile.compare_inventory_batch(ctx, N2)
-    assert (get_role(ctx, ids["replica"]), N2 in ctx.state.comparing) == (None, not extra)
+    assert (get_role(ctx, ids["replica"]), N2 in ctx.state.inventories.comparing) == (
+        None,
+        not extra,
+    )
 
 
 def test_each_part_is_compared_only_with_its_own_id_range():
@@ -592,13 +604,18 @@ def test_each_part_is_compared_only_with_its_own_id_range():
         evolve(make_inventory_entry(source), tier=Tier.SSD),
         evolve(make_inventory_entry(spill), tier=Tier.SSD),
     )
-    ctx.state.comparing[N1] = evolve(
+    ctx.state.inventories.comparing[N1] = evolve(
         COMPARISON, parts=(first, (), (make_inventory_entry(writing, Condition.RESERVED),))
     )
     for after, parts in [(source, 3), (spill, 2), (spill, 1), (freeing, 1)]:
         assert get_role(ctx, freeing) is FREEING
-        reconcile._compare_next_copies(ctx, ctx.state.nodes[N1], ctx.state.comparing[N1], 2)
-        assert (ctx.state.comparing[N1].after, len(ctx.state.comparing[N1].parts)) == (after, parts)
+        reconcile._compare_next_copies(
+            ctx, ctx.state.nodes[N1], ctx.state.inventories.comparing[N1], 2
+        )
+        assert (
+            ctx.state.inventories.comparing[N1].after,
+            len(ctx.state.inventories.comparing[N1].parts),
+        ) == (after, parts)
     assert (list(ctx.state.copies_at[N1]), ctx.state.hints) == (
         [owner, source, spill, writing],
         {source: Tier.SSD, spill: Tier.SSD},
@@ -615,7 +632,7 @@ def test_unknown_copies_of_all_parts_are_identified_or_freed_after_a_restore():
     ):
         send_inventory(ctx, *entries, part=part, parts=3)
     assert list_orders(ctx) == [(N3, orders.Free(late.copy)), (N3, orders.Identify((U1, U2)))]
-    assert not ctx.state.links[N3].ready
+    assert not ctx.state.membership.links[N3].ready
 
 
 @pytest.mark.parametrize(
@@ -634,8 +651,8 @@ def test_only_the_latest_identify_page_is_adopted_and_continued(
 ):
     ctx, _ = make_scene()
     ctx.state.restored = {SELF_KEY: RESTORE} if is_awaited else {}
-    ctx.state.links[N3] = NodeLink(identify_numbers=(18, 20), pages=pages)
-    ctx.state.numbers[N3] = last_order
+    ctx.state.membership.links[N3] = NodeLink(identify_numbers=(18, 20), pages=pages)
+    ctx.state.membership.numbers[N3] = last_order
     send_inventory(ctx, describe(U1), describe(U2, "bad", b""), page=True, **stamp)
     assert (U1 in ctx.state.group_of) is adopts
     assert (

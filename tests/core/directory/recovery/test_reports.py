@@ -145,7 +145,7 @@ def test_fact_is_applied_or_names_its_failed_check(node, name, kind, args, refus
         refusal,
         role,
     )
-    assert ctx.state.freed_during_inventory == {}
+    assert ctx.state.inventories.freed_during_inventory == {}
 
 
 def test_seal_gets_the_next_revision_as_its_epoch():
@@ -168,10 +168,10 @@ def test_unknown_complete_copy_is_freed_unless_it_may_be_adopted(fact, is_awaite
     ctx, _ = make_scene()
     if is_awaited:
         ctx.state.restored[SELF_KEY] = RESTORE
-    link = ctx.state.links[N3]
+    link = ctx.state.membership.links[N3]
     assert apply_fact(ctx, N3, fact) == ("StaleReport", "listed")
     assert list_orders(ctx) == [(N3, orders.Free(U1))] * is_freed
-    assert (ctx.state.links[N3], ctx.state.halted) == (
+    assert (ctx.state.membership.links[N3], ctx.state.halted) == (
         evolve(link, has_unknown_copies=is_freed),
         "",
     )
@@ -231,11 +231,13 @@ def test_completed_store_transfer_adapts_its_nodes_window_and_ends_an_outage(
 ):
     ctx, ids = make_scene()
     ctx.now = get_copy(ctx, ids[name]).due - ctx.config.move_ms + took_ms
-    ctx.state.unreadable_stores = {STORE: 1, N1: 1, N2: 1}
+    ctx.state.store_watch.unreadable_stores = {STORE: 1, N1: 1, N2: 1}
     for _ in range(2):  # the duplicate changes nothing
         apply_fact(ctx, node, CopyDone(ids[name], MANIFEST))
-        assert ctx.state.transfer_windows == ({node: window} if uses_store else {})
-    assert list(ctx.state.unreadable_stores) == ([N1, N2] if uses_store else [STORE, N1, N2])
+        assert ctx.state.loader.transfer_windows == ({node: window} if uses_store else {})
+    assert list(ctx.state.store_watch.unreadable_stores) == (
+        [N1, N2] if uses_store else [STORE, N1, N2]
+    )
 
 
 @pytest.mark.parametrize(
@@ -253,7 +255,7 @@ def test_failed_load_loses_an_object_that_is_gone_or_long_unreadable(
     reason, outage_ms, hold, is_lost
 ):
     ctx, ids = make_scene(unreadable_limit_ms=100)
-    ctx.state.unreadable_stores[STORE] = ctx.now - outage_ms
+    ctx.state.store_watch.unreadable_stores[STORE] = ctx.now - outage_ms
     if hold:
         getattr(ctx.state, hold)[
             ids["load_source"] if hold == "pinned" else group_id_of("loading")
@@ -284,7 +286,10 @@ def test_failure_of_another_or_an_ended_transfer_leaves_its_source(name, source,
         group = ctx.state.groups[group_id_of(name)]
         ctx.state.groups[group.id] = evolve(group, epoch=1)
     assert (apply_fact(ctx, N2, CopyFailed(ids[name], reason)) is None) is (name != "loading")
-    assert (get_role(ctx, ids[source]), ctx.state.unreadable_stores) == (AUTHORITATIVE, {})
+    assert (get_role(ctx, ids[source]), ctx.state.store_watch.unreadable_stores) == (
+        AUTHORITATIVE,
+        {},
+    )
 
 
 def test_tier_changes_are_counted_and_drop_the_cached_route():

@@ -142,7 +142,7 @@ def test_restore_forgets_the_skipped_ranges_but_not_the_cluster():
 def test_only_the_registered_node_can_prove_a_rollback(fields, ordered, skipped, halts):
     ctx = make_context_at_revision_10(*skipped)
     add_node(ctx, N1)
-    ctx.state.numbers = {N1: ordered} if ordered else {}
+    ctx.state.membership.numbers = {N1: ordered} if ordered else {}
     heartbeat = evolve(Heartbeat(N1, 3, 2, 0, address="node/n1"), **fields)
     assert rollback.halt_if_node_is_ahead(ctx, heartbeat) is halts
     mark = Mark("cluster", skipped, ctx.state.halted)

@@ -51,7 +51,7 @@ def world_with_group_in_shared_store() -> DirectoryHarness:
 def report_scan(
     world: DirectoryHarness, *objects: CopyId, node: NodeName = N1, term: int = 0, number: int = 0
 ) -> None:
-    last = world.state.scans[STORE]
+    last = world.state.store_watch.scans[STORE]
     fact = reports.StoreScanned(
         STORE, term or world.state.meta.term, number or last.number, objects
     )
@@ -95,7 +95,7 @@ def test_unrecorded_object_older_than_scan_is_freed(
 def test_split_scan_report_applies_once_all_its_messages_have_arrived(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
-    last = world_with_group_in_shared_store.state.scans[STORE]
+    last = world_with_group_in_shared_store.state.store_watch.scans[STORE]
     stray = CopyId(0, 2, 0)
     for part, objects in (
         (1, (stray,)),
@@ -124,7 +124,7 @@ def test_split_scan_report_applies_once_all_its_messages_have_arrived(
 def test_unrecorded_object_as_old_as_the_scan_is_deleted(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
-    stray = CopyId(0, world_with_group_in_shared_store.state.scans[STORE].revision, 9)
+    stray = CopyId(0, world_with_group_in_shared_store.state.store_watch.scans[STORE].revision, 9)
     report_scan(
         world_with_group_in_shared_store, get_store_copy_id(world_with_group_in_shared_store), stray
     )
@@ -166,8 +166,8 @@ def test_unrecorded_object_newer_than_scan_is_kept(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
     """The object's write began after the scan, so its record may be missing or already deleted."""
-    number = world_with_group_in_shared_store.state.scans[STORE].number
-    revision = world_with_group_in_shared_store.state.scans[STORE].revision
+    number = world_with_group_in_shared_store.state.store_watch.scans[STORE].number
+    revision = world_with_group_in_shared_store.state.store_watch.scans[STORE].revision
     world_with_group_in_shared_store.put("B")
     newer = CopyId(0, revision + 1, 0)
     before = len(world_with_group_in_shared_store.sent_orders(orders.FreeObject))
@@ -195,12 +195,12 @@ def test_object_missing_from_scan_is_looked_up_before_being_declared_lost(
 ) -> None:
     """A network file system's listing may be several seconds old."""
     copy = get_store_copy_id(world_with_group_in_shared_store)
-    due = world_with_group_in_shared_store.state.scans[STORE].due
+    due = world_with_group_in_shared_store.state.store_watch.scans[STORE].due
     report_scan(world_with_group_in_shared_store)
     assert world_with_group_in_shared_store.sent_orders(orders.Scan)[-1] == orders.Scan(
         STORE, (copy,), page=1
     )
-    assert world_with_group_in_shared_store.state.scans[STORE].due == due
+    assert world_with_group_in_shared_store.state.store_watch.scans[STORE].due == due
     report_scan(world_with_group_in_shared_store, copy)
     assert world_with_group_in_shared_store.role_of(copy) is Role.AUTHORITATIVE
     world_with_group_in_shared_store.advance(5_500)
@@ -249,7 +249,7 @@ def test_result_of_superseded_store_scan_is_ignored(
     if late == "number":
         report_scan(
             world_with_group_in_shared_store,
-            number=world_with_group_in_shared_store.state.scans[STORE].number - 1,
+            number=world_with_group_in_shared_store.state.store_watch.scans[STORE].number - 1,
         )
     elif late == "term":
         world_with_group_in_shared_store.restart()
@@ -257,7 +257,7 @@ def test_result_of_superseded_store_scan_is_ignored(
             world_with_group_in_shared_store.send_heartbeat(name, 0)
             world_with_group_in_shared_store.send_inventory(name)
         world_with_group_in_shared_store.tick(1)
-        assert world_with_group_in_shared_store.state.scans[STORE].node == N1
+        assert world_with_group_in_shared_store.state.store_watch.scans[STORE].node == N1
         report_scan(world_with_group_in_shared_store, term=1)
     elif late == "node":
         report_scan(world_with_group_in_shared_store, node=N2)
@@ -333,7 +333,7 @@ def test_long_store_outage_marks_only_requested_groups_lost() -> None:
         world.move_and_commit(name, STORE)
     world.expire_node_lease(N1)
     world.advance(5_000)
-    assert world.state.unreachable_stores == {}, "there was no node at all"
+    assert world.state.store_watch.unreachable_stores == {}, "there was no node at all"
     world.register(N1, boot="b2", stores=())
     world.advance(1_000)
     world.expect_refusal(commands.Replicate(group_id_of("A"), N1), "UnknownNode")
@@ -370,7 +370,7 @@ def test_node_without_store_access_evicts_instead_of_spilling() -> None:
 def test_slow_scan_is_not_superseded_while_running(
     world_with_group_in_shared_store: DirectoryHarness,
 ) -> None:
-    note = world_with_group_in_shared_store.state.scans[STORE]
+    note = world_with_group_in_shared_store.state.store_watch.scans[STORE]
     term = world_with_group_in_shared_store.state.meta.term
     for _ in range(20):
         world_with_group_in_shared_store.step(
@@ -394,7 +394,7 @@ def test_slow_scan_is_not_superseded_while_running(
 def report_scan_page(
     world: DirectoryHarness, number: int, *objects: CopyId, more: bool = True
 ) -> None:
-    order = world.state.scans[STORE].number
+    order = world.state.store_watch.scans[STORE].number
     world.send_node_report(
         N1,
         reports.StoreScanned(STORE, world.state.meta.term, order, objects, page=number, more=more),
@@ -408,8 +408,8 @@ def test_object_is_missing_only_if_no_scan_page_lists_it(
     copy = get_store_copy_id(world_with_group_in_shared_store)
     report_scan_page(world_with_group_in_shared_store, 1, *[copy] * (on_page == 1))
     assert (
-        world_with_group_in_shared_store.state.scans[STORE].node,
-        world_with_group_in_shared_store.state.clean_scans,
+        world_with_group_in_shared_store.state.store_watch.scans[STORE].node,
+        world_with_group_in_shared_store.state.store_watch.clean_scans,
     ) == ("", {})
     world_with_group_in_shared_store.advance(5_500)
     assert world_with_group_in_shared_store.sent_orders(orders.Scan)[-1].page == 2
@@ -421,8 +421,8 @@ def test_object_is_missing_only_if_no_scan_page_lists_it(
         report_scan_page(world_with_group_in_shared_store, 2, more=False)
     assert world_with_group_in_shared_store.is_in_state("A", State.REMOTE) == bool(on_page)
     assert (
-        world_with_group_in_shared_store.state.scans[STORE].node,
-        world_with_group_in_shared_store.state.scans[STORE].listing,
+        world_with_group_in_shared_store.state.store_watch.scans[STORE].node,
+        world_with_group_in_shared_store.state.store_watch.scans[STORE].listing,
     ) == (
         "",
         None,
@@ -442,7 +442,7 @@ def test_orphan_on_earlier_scan_page_keeps_purge_waiting(
     )
     assert (
         world_with_group_in_shared_store.get_counter("garbage_objects"),
-        world_with_group_in_shared_store.state.clean_scans,
+        world_with_group_in_shared_store.state.store_watch.clean_scans,
     ) == (1, {})
 
 
@@ -472,10 +472,13 @@ def test_post_restore_store_scan_requests_pages_back_to_back(
 
 def test_complete_listing_ends_the_scan_and_frees_old_unknown_objects():
     ctx, ids = make_scene()
-    ctx.state.scans[STORE] = SCAN
+    ctx.state.store_watch.scans[STORE] = SCAN
     report_listing(ctx, ids["stored"], ids["load_source"], U2, U3, LATE, CopyId(1, 1, 0))
     assert list_orders(ctx) == [(N1, orders.FreeObject(copy, STORE)) for copy in (U2, U3)]
-    assert (ctx.state.scans, ctx.state.clean_scans) == ({STORE: evolve(SCAN, node="")}, {})
+    assert (ctx.state.store_watch.scans, ctx.state.store_watch.clean_scans) == (
+        {STORE: evolve(SCAN, node="")},
+        {},
+    )
     assert (ctx.state.counters, U2 in ctx.state.ordered) == ({"garbage_objects": 2}, False)
 
 
@@ -484,14 +487,14 @@ def test_complete_listing_ends_the_scan_and_frees_old_unknown_objects():
 )
 def test_listing_that_was_not_ordered_is_counted_as_stale(change):
     ctx, _ = make_scene()
-    ctx.state.scans = {STORE: SCAN, "s2": SCAN}
+    ctx.state.store_watch.scans = {STORE: SCAN, "s2": SCAN}
     report_listing(ctx, U1, **change)
     assert (ctx.send, ctx.state.counters) == ([], {"stale_scans": 1})
 
 
 def test_parts_of_a_listing_are_joined_without_duplicates():
     ctx, ids = make_restored_scene()
-    ctx.state.scans[STORE] = SCAN
+    ctx.state.store_watch.scans[STORE] = SCAN
     second = evolve(ENTRY, copy=U2, spec=make_spec("second"))
     for _ in range(2):
         report_listing(ctx, ids["stored"], U3, found=(ENTRY,), parts=2)
@@ -508,26 +511,28 @@ def test_parts_of_a_listing_are_joined_without_duplicates():
 def test_page_is_followed_at_once_only_if_something_waits(waiting, is_clean):
     ctx, ids = make_restored_scene() if waiting == "restore" else make_scene()
     if waiting == "purge":
-        ctx.state.purge_passes["p"] = None
+        ctx.state.purger.purge_passes["p"] = None
     listing = ScanProgress(N1, 7, 440, [[ids["stored"], ids["load_source"]]], 3, is_clean)
-    ctx.state.scans[STORE] = evolve(SCAN, listing=listing)
+    ctx.state.store_watch.scans[STORE] = evolve(SCAN, listing=listing)
     report_listing(ctx, ids["stored"], U1, page=3, more=True)
     progress = ScanProgress(N1, 7, 440, [[ids["load_source"]]], 4, is_clean)
     ordered = OrderedScan(N1, 21, REVISION, 9_000) if waiting else evolve(SCAN, node="")
-    assert ctx.state.scans[STORE] == evolve(ordered, listing=progress)
+    assert ctx.state.store_watch.scans[STORE] == evolve(ordered, listing=progress)
     assert list_orders(ctx) == [(N1, orders.Scan(STORE, (), waiting == "restore", 4))] * bool(
         waiting
     )
-    assert (ctx.state.clean_scans, STORE in ctx.state.restored) == ({}, False)
+    assert (ctx.state.store_watch.clean_scans, STORE in ctx.state.restored) == ({}, False)
 
 
 @pytest.mark.parametrize(("page", "clean_scans"), [(1, {STORE: 450}), (2, {})])
 def test_first_page_discards_an_earlier_listing(page, clean_scans):
     ctx, ids = make_scene()
-    ctx.state.purge_passes["p"] = None
-    ctx.state.scans[STORE] = evolve(SCAN, listing=ScanProgress(N1, 7, 440, [], 2, False))
+    ctx.state.purger.purge_passes["p"] = None
+    ctx.state.store_watch.scans[STORE] = evolve(
+        SCAN, listing=ScanProgress(N1, 7, 440, [], 2, False)
+    )
     report_listing(ctx, ids["stored"], ids["load_source"], page=page)
-    assert (ctx.state.clean_scans, ctx.state.scans, ctx.send) == (
+    assert (ctx.state.store_watch.clean_scans, ctx.state.store_watch.scans, ctx.send) == (
         clean_scans,
         {STORE: evolve(SCAN, node="")},
         [],
@@ -540,10 +545,12 @@ def test_page_is_repeated_with_a_limited_number_of_lookups(monkeypatch, limit, p
     monkeypatch.setattr(scans, "LOOKUPS_MAX", limit)
     ctx, ids = make_restored_scene()
     missing = (ids["stored"], ids["load_source"])
-    ctx.state.scans[STORE] = evolve(SCAN, listing=ScanProgress(N1, 7, 450, [list(missing)], page))
+    ctx.state.store_watch.scans[STORE] = evolve(
+        SCAN, listing=ScanProgress(N1, 7, 450, [list(missing)], page)
+    )
     report_listing(ctx, U1, page=page)
     assert list_orders(ctx) == [(N1, orders.Scan(STORE, (*missing, U1)[:limit], True, page))]
-    assert (ctx.state.scans[STORE].listing is None) is (page == 1)
+    assert (ctx.state.store_watch.scans[STORE].listing is None) is (page == 1)
 
 
 @pytest.mark.parametrize(

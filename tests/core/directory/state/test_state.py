@@ -1,7 +1,6 @@
 """The directory's initial state, its copy and its records."""
 
 import pytest
-from attrs import fields
 
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.state import (
@@ -15,9 +14,12 @@ from pinfold.core.directory.state import (
     Session,
     is_post_restore_inventory_pending,
 )
+from pinfold.core.directory.state.flat_names import add_flat_names
+from pinfold.core.directory.state.peers import Waits
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, HoldKind
 from tests.support.bare_directory import make_context
 from tests.support.directory_harness import CLIENT, N1, N2, N3, group_id_of
+from tests.support.state_parts import PART_OF, read_all_fields
 
 A, B, C = map(group_id_of, "ABC")
 COPY = CopyId(0, 5, 0)
@@ -26,27 +28,43 @@ COPY = CopyId(0, 5, 0)
 def test_new_state_has_nothing_counted_scheduled_or_in_progress():
     state = make_context().state
     state = DirectoryState(state.meta)
-    assert [field.name for field in fields(DirectoryState) if getattr(state, field.name)] == [
+    assert [name for name, value in read_all_fields(state).items() if value] == [
         "meta",
         "reuse",
     ]
-    assert (state.last_now, state.repair_after, state.recounting, state.cluster) == (
-        (None, None, None, "")
-    )
+    assert (
+        state.last_now,
+        state.repairs.repair_after,
+        state.evictor.recounting,
+        state.cluster,
+    ) == ((None, None, None, ""))
     state.marks = {N1: Mark("other"), SELF_KEY: Mark("own")}
     assert state.cluster == "own"
     ctx = StepContext(state, DirectoryConfig(), 0)
     assert (ctx.revision, ctx.tenant) == (0, "")
 
 
+def test_flat_names_read_and_assign_the_fields_of_parts():
+    state = make_context().state
+    for name, part in PART_OF.items():
+        value = object()
+        setattr(state, name, value)
+        assert getattr(state, name) is getattr(getattr(state, part), name) is value
+
+
+def test_two_parts_cannot_share_a_field_name():
+    with pytest.raises(TypeError, match="two fields named 'waiters'"):
+        add_flat_names(type("State", (), {}), {"first": Waits, "second": Waits})
+
+
 def test_copy_of_the_state_shares_no_table():
     state = make_context().state
     state.copies_at = {N1: {COPY: A}}
-    state.announced[A] = MissedChunk(1, 1, 1, 1, 1, 1)
+    state.usage.announced[A] = MissedChunk(1, 1, 1, 1, 1, 1)
     state.sorted_groups = [[A], [B]]
     state.under_replicated = [[B]]
     state.sorted_copies = {N1: [[COPY]]}
-    state.eviction_order = {N1: [[(1, A)]]}
+    state.ranking.eviction_order = {N1: [[(1, A)]]}
 
     def list_containers(value):
         if not isinstance(value, dict | list):
@@ -56,10 +74,10 @@ def test_copy_of_the_state_shares_no_table():
 
     copied = state.copy()
     assert copied == state
-    assert copied.reuse is not state.reuse
-    for field in fields(DirectoryState):
-        own, other = (list_containers(getattr(each, field.name)) for each in (state, copied))
-        assert set(own).isdisjoint(other), field.name
+    assert copied.usage.reuse is not state.usage.reuse
+    for name in read_all_fields(state):
+        own, other = (list_containers(getattr(each, name)) for each in (state, copied))
+        assert set(own).isdisjoint(other), name
 
 
 @pytest.mark.parametrize(("name", "owner"), [("", 7), ("shared", "shared")])

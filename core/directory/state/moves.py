@@ -1,0 +1,151 @@
+"""The parts that move and copy groups in the background."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Self
+
+from attrs import define
+
+from pinfold.core.directory.state.part import Part, TickTimes
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import CopyId, GroupId, NodeName
+from pinfold.core.state_fields import soft
+
+
+@define
+class Drains(Part):
+    """The progress of moving all copies off the draining nodes."""
+
+    futile_visits: dict[NodeName, int] = soft(dict)
+    """Per draining node, how many of its copies the drain has examined since any record, hold or
+    node last changed. The drain pauses once it has examined them all.
+    """
+    drain_after: dict[NodeName, CopyId] = soft(dict)
+    """Per draining node, the last copy that the drain has examined."""
+    drain_refusals: dict[GroupId, tuple[NodeName, ...]] = soft(dict)
+    """Per group on a draining node, the targets that have kept reporting no space for it."""
+
+    def resume(self) -> None:
+        """Examine each copy again, because a record, hold or node has changed."""
+        self.futile_visits.clear()
+
+    def restart(self, node: NodeName) -> None:
+        """Discard the progress of a node's drain, and try all targets again."""
+        self.resume()
+        self.drain_after.pop(node, None)
+        self.drain_refusals.clear()
+
+    def avoid_target(self, group: GroupId, target: NodeName) -> None:
+        self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
+
+    def on_node_forgotten(self, node: NodeName) -> None:
+        self.drain_after.pop(node, None)
+
+    def on_repair_interval(self) -> None:
+        self.resume()  # a move's backoff may have ended since the last visit
+
+
+@define
+class NodeReadRates:
+    """A node's read load at time `at`, and the read rates of its hottest groups.
+
+    `rates` is ordered hottest first. Each value is a pair: the rate of all reads, and the rate of
+    the reads that did not use shared memory.
+    """
+
+    at: int
+    load: int
+    rates: dict[GroupId, tuple[int, int]]
+
+
+@define
+class HotGroup:
+    """A frequently read group for which load balancing has created replicas.
+
+    `rate` is the read rate that triggered the replicas, and `slots` is their total size. `warm_at`
+    is the last time that the group was read often enough to keep them.
+    """
+
+    rate: int
+    warm_at: int
+    slots: int
+
+
+@define
+class Balancer(Part):
+    """The nodes' read load, and the plan that evens it out."""
+
+    read_rates: dict[NodeName, NodeReadRates] = soft(dict)
+    readers: dict[NodeName, dict[GroupId, dict[str, int]]] = soft(dict)
+    """For the node that will be relieved next, its groups' lookups by host (see `readers.py`)."""
+    hot: dict[GroupId, HotGroup] = soft(dict)
+    balancing: dict[tuple[GroupId, NodeName], int] = soft(dict)
+    """Planned load-balancing tasks, in order (see `balancing.py`)."""
+    balance_at: int = soft(0)
+    """The time of the next load-balancing round."""
+    balanced_at: dict[NodeName, int] = soft(dict)
+    """The time of each node's last load-balancing round."""
+
+    def on_lease_ended(self, node: NodeName) -> None:
+        self.read_rates.pop(node, None)
+
+    def on_node_forgotten(self, node: NodeName) -> None:
+        self.balanced_at.pop(node, None)
+
+    def list_due_times(self, times: TickTimes) -> Iterable[int]:
+        if self.balancing:
+            return (times.after_retry_delay,)
+        return (self.balance_at,) if self.hot else ()
+
+    def copy_for_dry_run(self) -> Self:
+        return evolve(self, readers={})
+
+
+@define
+class Repairs(Part):
+    """The progress of adding promised copies, and second copies of shared prefixes."""
+
+    repairing: dict[GroupId, CopyId] = soft(dict)
+    """The replicas that repairs have started, by group (see `redundancy.py`)."""
+    repair_after: GroupId | None = soft(None)
+    """The last group that the current pass over `under_replicated` examined, or None."""
+    shared_prefixes: dict[GroupId, None] = soft(dict)
+    """Prompt prefixes that many chains share and that may need a second copy, each identified by
+    its last group (see `shared_prefixes.py`).
+    """
+
+    def consider_prefix(self, last: GroupId) -> None:
+        self.shared_prefixes[last] = None
+
+    def on_group_deleted(self, group: GroupId) -> None:
+        self.shared_prefixes.pop(group, None)
+
+    def list_due_times(self, times: TickTimes) -> Iterable[int]:
+        due = [times.next_repair_pass] if self.repairing else []
+        if self.shared_prefixes or self.repair_after is not None:
+            due.append(times.after_retry_delay)
+        return due
+
+
+@define
+class Loader(Part):
+    """The loads from shared stores to nodes."""
+
+    prefetches: dict[tuple[bool, NodeName], dict[GroupId, None]] = soft(dict)
+    """Queues of groups to load from shared stores, by (no reader waits yet, preferred node)."""
+    fresh: dict[GroupId, int] = soft(dict)
+    """When each group was loaded from a shared store, for `repair_ms` after that, oldest first."""
+    relayed_blocks: dict[GroupId, int] = soft(dict)
+    """The blocks read through relays since each run's last load, least recently read first."""
+    immediate_loads: dict[GroupId, NodeName] = soft(dict)
+    """The runs that the next tick loads to their relay nodes, unless they would have to wait."""
+    transfer_windows: dict[NodeName, int] = soft(dict)
+    """Per node, the number of loads, and of spills, that shared stores can finish in time."""
+
+    def on_loaded(self, group: GroupId, now: int) -> None:
+        self.fresh.pop(group, None)  # keeps the table in order of time
+        self.fresh[group] = now
+
+    def resize_window(self, node: NodeName, transfers: int) -> None:
+        self.transfer_windows[node] = transfers
