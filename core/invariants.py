@@ -75,6 +75,7 @@ _STATEMENTS: Final = {
     "PURGE-2": "no selected group escapes a purge",
     "LEASE-1": "a lease does not end while its renewal waits to be read",
     "LEASE-2": "sessions and nodes end only by expiry or on request",
+    "LEASE-3": "no table names a forgotten node",
     "LENT-1": "a buffer that was lent to a call is not read or written after the call has ended",
     "ROUTE-1": "a stale route costs bounded attempts and never wrong bytes",
     "ROUTE-2": "a route is current when it is given",

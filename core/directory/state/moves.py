@@ -40,7 +40,13 @@ class Drains(Part):
         self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
 
     def on_node_forgotten(self, node: NodeName) -> None:
+        self.futile_visits.pop(node, None)
         self.drain_after.pop(node, None)
+        self.drain_refusals = {
+            group: others
+            for group, targets in self.drain_refusals.items()
+            if (others := tuple([target for target in targets if target != node]))
+        }
 
     def on_repair_interval(self) -> None:
         self.resume()  # a move's backoff may have ended since the last visit
@@ -92,6 +98,12 @@ class Balancer(Part):
 
     def on_node_forgotten(self, node: NodeName) -> None:
         self.balanced_at.pop(node, None)
+        self.readers.pop(node, None)
+        self.balancing = {
+            (group, target): task
+            for (group, target), task in self.balancing.items()
+            if target != node
+        }
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
         if self.balancing:
@@ -149,3 +161,10 @@ class Loader(Part):
 
     def resize_window(self, node: NodeName, transfers: int) -> None:
         self.transfer_windows[node] = transfers
+
+    def on_node_forgotten(self, node: NodeName) -> None:
+        self.transfer_windows.pop(node, None)
+        # The loads that preferred this node are still wanted, on any other.
+        for is_prefetch in (False, True):
+            if queue := self.prefetches.pop((is_prefetch, node), None):
+                self.prefetches.setdefault((is_prefetch, NodeName("")), {}).update(queue)

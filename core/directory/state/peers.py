@@ -107,6 +107,7 @@ class Membership(Part):
         self.links.pop(node, None)
         self.numbers.pop(node, None)
         self.shrunk.pop(node, None)
+        self.expiring_nodes.pop(node, None)
         self.idle.pop(node, None)
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:

@@ -50,6 +50,9 @@ class Admission(Part):
     def on_space_freed(self, node: NodeName) -> None:
         self.slow_to_free.pop(node, None)
 
+    def on_node_forgotten(self, node: NodeName) -> None:
+        self.slow_to_free.pop(node, None)
+
     def on_repair_interval(self) -> None:
         self.slow_to_free.clear()
 
@@ -137,6 +140,9 @@ class Evictor(Part):
     def on_lease_ended(self, node: NodeName) -> None:
         self.evicting_to_low.pop(node, None)
 
+    def on_node_forgotten(self, node: NodeName) -> None:
+        self.evicting_to_low.pop(node, None)  # a request can outlast the lease
+
     def on_repair_interval(self) -> None:
         self.quota_pressure = self.over_quota | self.quota_pressure
         self.over_quota = {}
@@ -191,6 +197,7 @@ class StuckSpace(Part):
 
     def on_node_forgotten(self, node: NodeName) -> None:
         self.stranded.pop(node, None)
+        self.stuck_freeing.pop(node, None)
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
         if self.stranded and any(disk.after is not None for disk in self.stranded.values()):

@@ -249,6 +249,11 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         "lease expiry 9",
         lambda w: w.state.node_leases.update({N1: Lease(9)}),
     ),
+    "a window of a forgotten node": (
+        "LEASE-3",
+        "loader.transfer_windows",
+        lambda w: w.state.loader.resize_window(NodeName("n9"), 2),
+    ),
     "a due that nobody looks at": ("DUR-1", "timed", lambda w: w.state.timed.clear()),
     "a reachable group counted as unreachable": (
         "CHAIN-1",
