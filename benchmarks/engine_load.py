@@ -34,7 +34,7 @@ from pinfold.engines.data_path import describe_data_path
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import load_client_key
 from pinfold.transport.buffers import buffer_address, configure_malloc_to_reuse_frames
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 KIB = 1 << 10
 MIB = 1 << 20

@@ -19,7 +19,7 @@ from pinfold.core.events import InstanceCloned
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
-from tests.support.processes import WAIT_S, wait_until
+from tests.support.waiting import WAIT_S, wait_until
 
 BLOCK = 1 << 16
 

@@ -29,8 +29,8 @@ from pinfold.core.events import InstanceCloned, StoreListed, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
-from tests.support.processes import WAIT_S, wait_until
 from tests.support.seaweed import local_aws_environment
+from tests.support.waiting import WAIT_S, wait_until
 
 
 @pytest.fixture
@@ -177,7 +177,8 @@ def test_scan_renews_mark_and_fence(memory, tmp_path, monkeypatch):
         store.fence(0, 7)
     everything = {"mark", "fence.0", "s3:mark", "s3:fence.0/7"}
     assert (scan_and_find_young_files(), scan_and_find_young_files()) == (everything, set())
-    monkeypatch.setattr(shared, "monotonic", lambda: time.monotonic() + shared.RENEWAL_S)
+    later_s = shared.monotonic() + shared.RENEWAL_S
+    monkeypatch.setattr(shared, "monotonic", lambda: later_s)
     assert scan_and_find_young_files() == everything
 
 
@@ -223,7 +224,8 @@ def test_deletion_is_a_plain_request_with_the_environments_options(monkeypatch):
 
 def test_request_outlasts_a_slow_error_and_throttling():
     def respond(number):
-        time.sleep(1.1 if number == 1 else 0)
+        if number == 1:
+            time.sleep(1.1)  # noqa: TID251  the S3 library keeps real time
         return {1: 500, 2: 503, 3: 429, 4: 503}.get(number, 204)
 
     with serve_responses(respond) as requests:

@@ -52,7 +52,7 @@ from tests.support.executor_harness import (
     run_operation,
     wait_for_completions,
 )
-from tests.support.processes import WAIT_S
+from tests.support.waiting import WAIT_S
 
 put = TierConformance.put
 assert_readable = TierConformance.assert_readable

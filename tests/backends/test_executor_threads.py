@@ -3,7 +3,6 @@
 import select
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from time import monotonic
 from typing import Any
 
 import pytest
@@ -25,6 +24,7 @@ from tests.support.executor_harness import (
     make_tier_instance_of_copy,
     wait_for_completions,
 )
+from tests.support.waiting import assert_is_prompt
 
 put = TierConformance.put
 assert_readable = TierConformance.assert_readable
@@ -48,7 +48,7 @@ class BlockableTier(MemoryTier):
         data: Payload,
     ) -> None:
         self.reached.set()
-        assert self.open.wait(20)
+        assert self.open.wait(60)
         self.order.append(f"write {instance.copy.revision}")
         super().write(instance, spec, blocks, checksums, data)
 
@@ -223,9 +223,8 @@ def test_close_skips_stuck_worker_and_drops_queue(blockable_tier: BlockableTier)
     executor.submit(make_ssd_write(1, 1))
     executor.submit(make_ssd_write(2, 2))
     assert blockable_tier.reached.wait(20)
-    started = monotonic()
-    assert not executor.close(timeout_s=0.1)
-    assert monotonic() - started < 5
+    with assert_is_prompt():
+        assert not executor.close(timeout_s=0.1)
     expect_error(TierRefused, executor.submit, make_ssd_write(3, 3))
     blockable_tier.open.set()
     assert executor.close(timeout_s=10)

@@ -29,7 +29,7 @@ from pinfold.core.ids import manifest_hash
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 def list_store_page(store, page=1, **fields):

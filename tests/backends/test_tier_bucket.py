@@ -33,8 +33,9 @@ from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.compatibility.releases import ROOT, run_server
 from tests.support import partial_hits
-from tests.support.processes import PINFOLD, make_cli_runner, suspend, wait_until
+from tests.support.processes import PINFOLD, make_cli_runner, suspend
 from tests.support.seaweed import BUCKET, fetch, observe_downloads, run_seaweed
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.processes,

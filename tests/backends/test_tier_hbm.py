@@ -26,7 +26,7 @@ from pinfold.core.ids import Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import wait_for_completions
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 

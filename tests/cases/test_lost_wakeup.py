@@ -1,6 +1,5 @@
 """Lost wakeups: waiting for an event that never comes, or that came before the wait began."""
 
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -41,6 +40,7 @@ from tests.support.zmq_harness import (
     make_guard_released_response,
     make_node_stat_request,
     send_and_flush,
+    wait_for_unread_input,
 )
 
 C1, C5 = make_copy_id(1), make_copy_id(5)
@@ -355,7 +355,7 @@ def test_c71_message_arriving_during_send_is_read() -> None:
         for number in range(50):
             send_and_flush(client, server.address, make_node_stat_request(number))
             send_and_flush(server, "client/a", make_guard_released_response(number))
-        time.sleep(0.1)
+        wait_for_unread_input(server)
         for _ in range(5):
             # Reading this option also resets the edge-triggered FD.
             server._router.socket.getsockopt(zmq.EVENTS)

@@ -3,7 +3,6 @@
 import random
 import socket
 import threading
-import time
 from contextlib import ExitStack
 from typing import Any
 
@@ -32,11 +31,13 @@ from tests.cases.zmq_world import (
     start_directory,
     start_node,
 )
+from tests.support.waiting import Stopwatch, assert_is_prompt, wait_until
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     make_blocks,
-    make_guard_released_response,
     make_node_stat_request,
+    send_until_received,
+    send_until_unreachable,
 )
 
 pytestmark = pytest.mark.processes
@@ -268,13 +269,7 @@ def test_c94_send_to_full_pipe_is_reported() -> None:
         assert isinstance(responses[2][1], Answered)
 
         client.close()
-        deadline = time.monotonic() + zmq_world.PATIENCE_S
-        unreachable: list[Any] = []
-        while not unreachable:
-            assert time.monotonic() < deadline
-            server.send("client/a", make_guard_released_response(1))
-            server.poll(10)
-            unreachable = server.unreachable()
+        send_until_unreachable(server, "client/a")
 
 
 def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
@@ -303,9 +298,9 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
         zmq_world.poll_transports_until_condition(sender, other, until=lambda received: received)
         slow_sends = 0  # a stall of the host delays one send, but a blocking pipe delays each
         for number in range(400):
-            began = time.monotonic()
+            stopwatch = Stopwatch()
             sender.send(dying_peer.address, make_blocks(number, bytes(200_000)))
-            slow_sends += time.monotonic() - began >= 1.0
+            slow_sends += stopwatch.elapsed_s >= 0.2
             assert slow_sends < 2, "sends block on a peer that does not read"
             if sender.counters.refused_full:
                 break
@@ -322,13 +317,14 @@ def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
         )
         assert unreachable[0].peer == dying_peer.address
         restarted_peer = stack.enter_context(zmq_world.bind_server(dying_peer.address, limits))
-        deadline = time.monotonic() + zmq_world.PATIENCE_S
-        received: list[Any] = []
-        while not any(message == make_node_stat_request(9) for _, message in received):
-            assert time.monotonic() < deadline
-            sender.send(restarted_peer.address, make_node_stat_request(9))
-            sender.poll(20)
-            received += restarted_peer.poll(20)
+        request = make_node_stat_request(9)
+        wait_until(
+            lambda: any(
+                message == request
+                for _, message in send_until_received(sender, restarted_peer, request)
+            ),
+            "the restarted peer receives",
+        )
 
 
 def test_c97_late_response_matches_only_its_request() -> None:
@@ -420,24 +416,23 @@ def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
         dead.bind(("127.0.0.1", 0))
         dead.listen()  # accepts connections but never responds
         for fails in (False, True):
-            began = time.monotonic()
-            unsent = -1
-            try:
-                with ClientWire(
-                    "client/a", limits=attrs.evolve(LONG_TIMEOUTS, connect_ms=60_000)
-                ) as client:
-                    for number in range(10):
-                        client.send(
-                            f"tcp://127.0.0.1:{dead.getsockname()[1]}",
-                            make_node_stat_request(number),
-                        )
-                    client.poll(20)
-                    if fails:
-                        raise KeyError("something else")
-                    unsent = client.close()
-            except KeyError:
-                unsent = client.counters.abandoned
-            assert time.monotonic() - began < 10
+            with assert_is_prompt():
+                unsent = -1
+                try:
+                    with ClientWire(
+                        "client/a", limits=attrs.evolve(LONG_TIMEOUTS, connect_ms=60_000)
+                    ) as client:
+                        for number in range(10):
+                            client.send(
+                                f"tcp://127.0.0.1:{dead.getsockname()[1]}",
+                                make_node_stat_request(number),
+                            )
+                        client.poll(20)
+                        if fails:
+                            raise KeyError("something else")
+                        unsent = client.close()
+                except KeyError:
+                    unsent = client.counters.abandoned
             assert unsent == client.counters.abandoned == 10
             with pytest.raises(WireClosed):
                 client.send("client/b", make_node_stat_request())

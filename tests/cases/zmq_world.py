@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -22,16 +21,10 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.transport.base import CannotBind, Limits
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.support.zmq_harness import LONG_TIMEOUTS
-
-PATIENCE_S = 10.0
-"""The timeout of every wait, which only a failing test reaches."""
+from tests.support.waiting import now_ms, wait_until
+from tests.support.zmq_harness import LONG_TIMEOUTS, poll_until
 
 Wire = ClientWire | ServerWire
-
-
-def now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 @contextmanager
@@ -51,26 +44,18 @@ def poll_transports_until_condition(*wires: Wire, until: Callable[[list[Any]], A
 
     `until` receives the pairs that have arrived so far.
     """
-    received: list[Any] = []
-    deadline = time.monotonic() + PATIENCE_S
-    while not until(received):
-        assert time.monotonic() < deadline, (
-            f"timed out with {len(received)} messages received; {[wire.counters for wire in wires]}"
-        )
-        for wire in wires:
-            received += wire.poll(2)
-    return received
+    return poll_until(*wires, until=until, ignored=())
 
 
 def bind_server(bind: str, limits: Limits = LONG_TIMEOUTS) -> ServerWire:
     """Bind a server, retrying while ZeroMQ releases a just-closed address in the background."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
+
+    def try_to_bind() -> ServerWire | None:
+        with suppress(CannotBind):
             return ServerWire(bind, limits=limits)
-        except CannotBind:
-            assert time.monotonic() < deadline, f"{bind} stays in use"
-            time.sleep(0.02)
+        return None
+
+    return wait_until(try_to_bind, f"{bind} is free")
 
 
 class ReplyCollector:
@@ -174,8 +159,11 @@ def start_node(directory: str, name: str = "n1", **overrides: Any) -> Endpoint:
 
 
 def run_endpoints_until_condition(*endpoints: Endpoint, until: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not until():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
+    def check_or_run() -> bool:
+        if until():
+            return True
         for endpoint in endpoints:
             endpoint.run_once()
+        return False
+
+    wait_until(check_or_run, pause_s=0)

@@ -21,15 +21,8 @@ from pinfold.core.errors import REFUSALS, Refusal, exit_code
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
-from pinfold.system.clock import monotonic
-from tests.support.processes import (
-    PINFOLD,
-    Cli,
-    CliResult,
-    make_cli_runner,
-    make_small_cluster,
-    wait_until,
-)
+from tests.support.processes import PINFOLD, Cli, CliResult, make_cli_runner, make_small_cluster
+from tests.support.waiting import spend_time, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 MISSING_GROUP = "0" * 32
@@ -386,8 +379,7 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
     timeout_s = 2
 
     def release_after_the_timeout() -> None:
-        released_s = monotonic() + timeout_s * 1.25
-        wait_until(lambda: monotonic() > released_s, "one call's timeout has passed")
+        spend_time(timeout_s * 1.25)
         command = [PINFOLD, f"--config={cluster.config_file}", "unpin", "--all", "--session=stays"]
         subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
 

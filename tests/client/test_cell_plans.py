@@ -1,6 +1,5 @@
 """The requests that a client of several cells sends to each."""
 
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +15,7 @@ from pinfold.core.ids import HoldId, Key, Layout, group_id, in_cell
 from pinfold.engines.outage import KnownChunks
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import ROUTINGS
-from tests.support.processes import WAIT_S
+from tests.support.waiting import WAIT_S, Stopwatch
 
 UNREACHABLE = make_failure("Unreachable", "")
 
@@ -43,13 +42,13 @@ def test_put_names_its_parent_only_in_the_same_cell(parent_cell):
 def test_one_silent_cell_is_no_outage_for_an_engine(routing, down):
     """During an outage, an engine loads only by cached routes, also from the healthy cells."""
     router = make_router(routing=routing)
-    deadline = time.monotonic() + WAIT_S
+    stopwatch = Stopwatch()
 
     def locate(groups, **_):
         plan = plan_op_across_cells(router, calls.make_locate_request(groups, False, False, "").op)
         outcomes = None
         while True:
-            assert time.monotonic() < deadline, "the outage does not end"
+            assert stopwatch.elapsed_s < WAIT_S, "the outage does not end"
             try:
                 steps = plan.send(outcomes)
             except StopIteration as stop:

@@ -16,10 +16,10 @@ from pinfold.core import commands as commands
 from pinfold.core.evolve import evolve
 from pinfold.transport.base import MisuseError
 from pinfold.transport.buffers import copy_blocks
-from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
+from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
-from tests.support.processes import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 
 class AsyncHarness(ConnectionHarness):
@@ -64,7 +64,7 @@ def test_cancelled_pin_task_leaks_no_hold() -> None:
                 except asyncio.CancelledError:
                     continue
                 await cache.unpin_cache(pinned.hold)
-            await asyncio.to_thread(wait_for_condition, lambda: not harness.cluster.holds)
+            await asyncio.to_thread(wait_until, lambda: not harness.cluster.holds)
 
     asyncio.run(run_scenario())
 
@@ -90,7 +90,7 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
         proceed.set()
 
     asyncio.run(run_scenario())
-    wait_for_condition(lambda: gc.collect() is not None and harness.wire.closed)
+    wait_until(lambda: gc.collect() is not None and harness.wire.closed)
 
 
 @pytest.mark.parametrize("is_local", [True, False])
@@ -238,6 +238,6 @@ def test_cancelled_pin_many_releases_acquired_pins() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await task
             harness.wire.send = send  # type: ignore[method-assign]
-            await asyncio.to_thread(wait_for_condition, lambda: not harness.cluster.holds)
+            await asyncio.to_thread(wait_until, lambda: not harness.cluster.holds)
 
     asyncio.run(run_scenario())

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from array import array
 from collections.abc import Iterator
 from functools import partial
@@ -28,7 +27,8 @@ from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
-from tests.support.processes import WAIT_S, suspend
+from tests.support.processes import suspend
+from tests.support.waiting import WAIT_S, Stopwatch, assert_is_prompt, spend_time, wait_until
 
 KEY = Key("tenant", "model", "1", Layout(), "prefix", 2)
 BLOCKS = [b"12345678", bytearray(b"abc")]
@@ -53,14 +53,6 @@ def connection_harness_fixture() -> Iterator[ConnectionHarness]:
 
 def list_client_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "pinfold-client"}
-
-
-def wait_for_condition(done: Any, seconds: float = WAIT_S) -> None:
-    """Wait until `done()` is true, or fail after `seconds`."""
-    end = time.monotonic() + seconds
-    while not done():
-        assert time.monotonic() < end, "timed out waiting for the condition"
-        time.sleep(0.005)
 
 
 def test_get_returns_the_bytes_that_were_put(harness: ConnectionHarness) -> None:
@@ -119,7 +111,7 @@ def test_interrupt_during_verification_releases_the_pin(
     monkeypatch.setattr(calls, "verify_checksums", raise_interrupt)
     with pytest.raises(KeyboardInterrupt):
         harness.cache.get_cache(KEY, keep_pin=True)
-    wait_for_condition(lambda: not harness.cluster.holds)
+    wait_until(lambda: not harness.cluster.holds)
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
@@ -134,16 +126,16 @@ def test_interrupt_during_submission_releases_the_pin(
     def wake_then_interrupt() -> None:
         monkeypatch.undo()
         wake()
-        wait_for_condition(lambda: harness.cluster.holds)
+        wait_until(lambda: harness.cluster.holds)
         raise KeyboardInterrupt
 
     harness.cache.put_cache(KEY, BLOCKS)
-    wait_for_condition(lambda: not harness.cache._loop._is_awake)
+    wait_until(lambda: not harness.cache._loop._is_awake)
     monkeypatch.setattr(harness.wire, "wake", wake_then_interrupt)
     submit_pin = partial(harness.cache.submit_put, blocks=BLOCKS, keep_pin=True)
     with pytest.raises(KeyboardInterrupt):
         (harness.cache.pin_cache if is_blocking else submit_pin)(KEY)
-    wait_for_condition(lambda: not harness.cluster.holds)
+    wait_until(lambda: not harness.cluster.holds)
 
 
 def test_failed_call_suggests_the_configured_fallback_action() -> None:
@@ -189,15 +181,15 @@ def test_corrupted_bytes_are_never_returned(harness: ConnectionHarness) -> None:
         record.blocks[0] = (record.blocks[0][0], b"12345679")
     with pytest.raises(CallFailed, match="Corrupt"):
         harness.cache.get_cache(group_id(KEY), keep_pin=True)
-    wait_for_condition(lambda: not harness.cluster.holds)
+    wait_until(lambda: not harness.cluster.holds)
 
 
 def test_call_to_a_silent_cluster_fails_at_its_deadline(harness: ConnectionHarness) -> None:
     harness.wire.silent = True
-    started = time.monotonic()
+    stopwatch = Stopwatch()
     with pytest.raises(CallFailed, match="DeadlineReached"):
         harness.cache.status(timeout_ms=200)
-    assert 0.15 < time.monotonic() - started < harness.cache.config.timeout_ms / 1_000
+    assert 0.15 < stopwatch.elapsed_s < harness.cache.config.timeout_ms / 1_000
 
 
 def test_stalled_client_thread_raises_in_the_caller(
@@ -289,7 +281,7 @@ PAUSED_CLIENT_SCRIPT = """
 import sys
 from pinfold.client import connect, loop, runner
 runner.GRACE_MS = 1_000
-with connect("tcp://127.0.0.1:9", timeout_ms=500) as cache:
+with connect("tcp://127.0.0.1:9", timeout_ms=100) as cache:
     print("asks", flush=True)
     try:
         cache.status()
@@ -306,7 +298,7 @@ def test_client_paused_past_its_deadline_gets_a_refusal() -> None:
         assert engine.stdout is not None
         assert engine.stdout.readline() == "asks\n"
         suspend(engine)
-        time.sleep(2.5)
+        spend_time(1.2)  # the timeout and the grace period
         engine.send_signal(signal.SIGCONT)
         assert engine.stdout.readline() in ("DeadlineReached\n", "Unreachable\n")
 
@@ -328,9 +320,8 @@ def test_closing_an_unused_connection_is_fast(monkeypatch: pytest.MonkeyPatch) -
     """The close does not wait for the client thread's poll to time out."""
     monkeypatch.setattr("pinfold.loops.client.loop.POLL_MS_MAX", 60_000)
     harness = ConnectionHarness()
-    started = time.monotonic()
-    harness.cache.close(timeout_ms=60_000)
-    assert time.monotonic() - started < WAIT_S
+    with assert_is_prompt():
+        harness.cache.close(timeout_ms=60_000)
 
 
 def test_close_keeps_named_session_and_sends_pending_unpins() -> None:
@@ -342,14 +333,14 @@ def test_close_keeps_named_session_and_sends_pending_unpins() -> None:
     assert len(harness.cluster.sessions) == 1
 
 
-def test_close_fails_pending_calls_without_hanging() -> None:
+def test_close_fails_pending_calls_without_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pinfold.client.loop.GRACE_MS", 60_000)
     harness = ConnectionHarness()
     harness.cache.put_cache(KEY, BLOCKS)
     harness.wire.silent = True
     future = harness.cache._loop.submit(Ask(commands.Status(Peer(""), "")), 60_000)
-    started = time.monotonic()
-    harness.cache.close(timeout_ms=300)
-    assert time.monotonic() - started < runner.GRACE_MS / 1_000
+    with assert_is_prompt():
+        harness.cache.close(timeout_ms=300)
     with pytest.raises(ConnectionEnded):
         future.result(0)
 
@@ -367,7 +358,7 @@ def test_garbage_collected_connection_stops_its_thread() -> None:
     assert len(list_client_threads() - before) == 1
     del harness
     gc.collect()
-    wait_for_condition(lambda: wire.closed and list_client_threads() <= before)
+    wait_until(lambda: wire.closed and list_client_threads() <= before)
 
 
 def test_descriptor_exhaustion_suggests_ulimit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,8 @@ from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.zmq import ClientWire
 from tests.support.mappings import list_mappings
-from tests.support.processes import LONG_LEASE, wait_until
+from tests.support.processes import LONG_LEASE
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

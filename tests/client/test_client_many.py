@@ -13,8 +13,8 @@ from pinfold.core import answers as answers
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, wait_for_condition
-from tests.support.processes import WAIT_S
+from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness
+from tests.support.waiting import WAIT_S, wait_until
 
 
 @pytest.fixture(name="harness")
@@ -89,9 +89,9 @@ def test_blocking_call_in_a_future_callback_is_rejected(harness: ConnectionHarne
 
     with harness.wire.lock:  # a future that is already done would call back in this thread
         harness.cache.submit_put(KEY, BLOCKS).add_done_callback(call_from_callback)
-    wait_for_condition(lambda: errors)
+    wait_until(lambda: errors)
     assert len(harness.cache.get_cache(KEY).data) == len(BLOCKS)
-    wait_for_condition(lambda: not harness.cluster.holds)
+    wait_until(lambda: not harness.cluster.holds)
 
 
 def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness) -> None:
@@ -161,4 +161,4 @@ def test_unsealed_write_is_aborted(harness: ConnectionHarness) -> None:
         harness.cache.begin(KEY, 5, keep_pin=True) as other,
     ):
         other.seal()
-    wait_for_condition(lambda: not harness.cluster.holds)
+    wait_until(lambda: not harness.cluster.holds)

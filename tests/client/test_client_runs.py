@@ -14,8 +14,8 @@ from pinfold.core.ids import group_id
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions
 from tests.support.embed_hosts import AsyncHost
-from tests.support.processes import wait_until
 from tests.support.prompts import BLOCK, list_run_lengths, load, make_blocks, make_chain, store
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -21,7 +21,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
 from tests.support.cuda_double import IS_REAL, FakeGpu, make_gpu
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
 """Three blocks, none of which ends on a slot boundary."""

@@ -13,7 +13,7 @@ from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks, count_chunk_blocks
 from pinfold.engines.inventory import Entry, Inventory
 from tests.support.engine_cluster import make_engines_connect_to_cache, raise_deadline_reached
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SIZE = 4_096
 KEYS = [Key("t", "m", "r", Layout(), str(number), 1) for number in range(4)]

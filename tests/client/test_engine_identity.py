@@ -13,6 +13,7 @@ import pytest
 
 from pinfold.engines.identity import Identity, Unidentified, check_version, identify_model_weights
 from pinfold.engines.identity import model as identity
+from tests.support.waiting import spend_time
 
 TICK_S = 0.02
 """A delay in seconds that exceeds the granularity of file timestamps."""
@@ -61,7 +62,7 @@ def test_fingerprint_is_cached_until_a_file_changes(write_checkpoint, tmp_path, 
     with monkeypatch.context() as patch:
         patch.delattr(identity, "file_digest")
         assert identify_model_weights(folder) == first
-    time.sleep(TICK_S)
+    spend_time(TICK_S)
     write_checkpoint("a", "Weights")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert identify_model_weights(folder) != first
@@ -70,9 +71,9 @@ def test_fingerprint_is_cached_until_a_file_changes(write_checkpoint, tmp_path, 
 def test_weights_changed_after_loading_are_unidentified(write_checkpoint, tmp_path):
     folder = write_checkpoint("a")
     other = write_checkpoint("b")
-    loaded_ns = time.time_ns()
+    loaded_ns = time.time_ns()  # noqa: TID251  files have wall times
     assert identify_model_weights(folder, loaded_ns=loaded_ns) == identify_model_weights(other)
-    time.sleep(TICK_S)
+    spend_time(TICK_S)
     (tmp_path / "latest").symlink_to(other)
     for path in (write_checkpoint("a", "new"), str(tmp_path / "latest")):
         with pytest.raises(Unidentified, match="changed after"):
@@ -127,7 +128,7 @@ def test_engines_share_no_kv_after_reset_until_revision_is_rewritten(tmp_path):
     assert one.name == other.name == make_model_identity(revision_file=str(file)).name != fixed.name
     one.reset()
     assert one.name not in (other.name, fixed.name, make_model_identity().name)
-    time.sleep(TICK_S)
+    spend_time(TICK_S)
     file.write_text("v2\n")
     one.reset()
     assert one.name == other.name

@@ -12,7 +12,7 @@ from pinfold.engines import lookups
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
 from tests.support.engine_cluster import make_engines_connect_to_cache
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SIZE = 4_096
 TEMPLATE = KeyTemplate("t", ("m", "r"), "", "root", 1)

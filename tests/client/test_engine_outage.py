@@ -2,7 +2,6 @@
 
 import shutil
 import socket
-import time
 from contextlib import closing
 
 import pytest
@@ -12,6 +11,7 @@ from pinfold.client.loop import Loop
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.outage import KnownChunks
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.waiting import Stopwatch, spend_time, wait_until
 
 SIZE = 256 * 1024
 ROUTE = object()
@@ -74,13 +74,13 @@ def test_loaded_prompts_hit_while_the_directory_is_frozen(cluster):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(Loop, "shared_memory", {})
                 assert serve(scheduler, worker, kept)
-            cluster.wait_until(lambda: worker._known.is_directory_down)
+            wait_until(lambda: worker._known.is_directory_down)
             worker.take_counts()
             worker.load([(key, bytearray(SIZE)) for key in purged])
             assert worker.take_counts().keys() <= {"Unreachable", "BreakerOpen"}
         finally:
             cluster.resume("directory")
-        cluster.wait_until(lambda: serve(scheduler, worker, unseen))
+        wait_until(lambda: serve(scheduler, worker, unseen))
 
 
 @pytest.fixture(name="known")
@@ -140,10 +140,10 @@ def test_engine_keeps_its_hits_while_etcd_is_down(seconds):
         assert len(prompts) >= 30
         cluster.kill("etcd1")
         hits = []
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        outage = Stopwatch()
+        while outage.elapsed_s < seconds:
             hits += [serve(scheduler, worker, prompt) for prompt in prompts]
-            time.sleep(0.5)
+            spend_time(0.5)
         assert scheduler._known.is_directory_down
         assert sum(hits) >= 0.9 * len(hits)
         assert all(hits[-len(prompts) :])

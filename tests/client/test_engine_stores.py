@@ -17,7 +17,7 @@ from pinfold.engines.transfer.paged import CpuCopier, Piece
 from pinfold.engines.transfer.stores import StorePipeline
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SIZE = 4_096
 BLOCKS = 8

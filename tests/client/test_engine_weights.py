@@ -4,7 +4,7 @@ import pytest
 
 from pinfold.engines.identity import Identity, Weights
 from pinfold.engines.identity.weight_tracker import WeightTracker
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 def make_identity(**options):

@@ -14,8 +14,9 @@ import pytest
 
 import pinfold
 from pinfold.loops.client.future import CallFuture
-from tests.support.processes import make_default_cluster, wait_until
+from tests.support.processes import make_default_cluster
 from tests.support.threads import list_running_threads
+from tests.support.waiting import wait_until
 
 # Python drops an interrupt that arrives in a finalizer.
 pytestmark = [

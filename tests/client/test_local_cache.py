@@ -27,8 +27,7 @@ from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.commands import Unpin
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Tier
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import wait_for_condition
-from tests.support.processes import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 MIB = 2**20
 
@@ -142,10 +141,10 @@ def test_timed_out_hbm_put_ignores_later_buffer_changes(monkeypatch: pytest.Monk
                 cache.put_cache(make_key(next(names)), [block], tier=Tier.HBM, timeout_ms=100)
             return writing.is_set()
 
-        wait_for_condition(time_out_during_write)
+        wait_until(time_out_during_write)
         block[:] = b"next"
         proceed.set()
-        wait_for_condition(lambda: seen)
+        wait_until(lambda: seen)
     assert set(seen) == {b"mine"}
 
 

@@ -7,7 +7,7 @@ import pytest
 from attrs import evolve
 
 import pinfold
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 KEY = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
 PROGRAM = """

@@ -10,7 +10,7 @@ from pinfold import Key, Layout, Tier
 from pinfold.core.commands import Move
 from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 CHUNK = os.urandom(64 << 10)
 

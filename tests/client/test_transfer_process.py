@@ -20,7 +20,7 @@ from pinfold.engines.transfer.batches import Batch, BatchMover
 from pinfold.engines.transfer.framing import pack_route, unpack_route
 from pinfold.engines.transfer.process import TransferProcess
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 SIZE = 1 << 20

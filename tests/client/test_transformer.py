@@ -19,7 +19,7 @@ import pinfold
 from benchmarks.toy import ToyTransformer
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.embed.local import LocalCache
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 LAYERS = 3

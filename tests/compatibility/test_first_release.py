@@ -15,7 +15,7 @@ from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.sources import load
 from tests.compatibility.record_first import GROUPS
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import pytest
 from benchmarks.failover import BLOCK, await_standby, make_cache_key, run_cli
 from tests.compatibility.test_standbys import make_cluster, release_fixture  # noqa: F401
 from tests.support.etcd_server import NEEDS_ETCD
+from tests.support.waiting import wait_until
 
 pytestmark = [*NEEDS_ETCD, pytest.mark.slow]
 
@@ -25,18 +26,18 @@ def test_copies_are_repaired_after_a_term_of_the_old_release(release):
         cluster.wait_ready()
         assert cluster.leader() == "directory2"
         cluster.terminate("gone")
-        cluster.wait_until(lambda: not all(line.alive for line in cache.status().nodes))
+        wait_until(lambda: not all(line.alive for line in cache.status().nodes))
         assert all(bytes(cache.get_cache(key).data[0]) == BLOCK for key in keys)
         assert "upgrade the directory" in run("drain", "gone", "--forget")
         cache.drain("gone", on=False)
         cluster.restart("directory")
         await_standby(cluster)
         assert cluster.terminate("directory2") == 0
-        cluster.wait_until(lambda: cache.status().under_replicated >= 3)
+        wait_until(lambda: cache.status().under_replicated >= 3)
         cache.purge("nobody")
         status = run("status")
         assert "the purge of nobody waits for an inventory from" in status
         assert run("drain", "gone", "--forget").startswith("gone forgotten")
-        cluster.wait_until(lambda: not (cache.status().under_replicated or cache.status().purges))
+        wait_until(lambda: not (cache.status().under_replicated or cache.status().purges))
         for key in keys:
             assert {copy.node for copy in cache.describe(key).copies} == {"new", "old"}

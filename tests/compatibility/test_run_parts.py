@@ -13,7 +13,7 @@ CLIENT = """
 import sys, pinfold, tests.support
 tests.support.__path__ = [sys.argv[2]]
 from tests.support.partial_hits import load, store_run
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 with pinfold.connect(sys.argv[1], timeout_ms=30_000) as cache:
     for location in ("ssd", "shared"):
         keys = store_run(cache, location)

@@ -15,6 +15,7 @@ from tests.compatibility.releases import extract_release
 from tests.support import prompts
 from tests.support.etcd_server import NEEDS_ETCD
 from tests.support.prompts import list_run_lengths, load, make_chain, store
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 VALUES = {"node.dram": "16MiB", "node.ssd": "32MiB"}
@@ -154,7 +155,7 @@ class TestStandby:
             await_standby(cluster)
             assert store_new_chain(cluster) == [1] * 4
             switch_release(cluster, "directory2")
-            cluster.wait_until(lambda: store_new_chain(cluster) == [4])
+            wait_until(lambda: store_new_chain(cluster) == [4])
             assert run_cli("--config", cluster.config_file, "drain-runs").returncode == 0
             switch_release(cluster, "directory2")
             cluster.terminate("directory")

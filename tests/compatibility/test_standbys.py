@@ -7,6 +7,7 @@ from pinfold.processes.cluster import ClusterOptions
 from tests.compatibility.mixed import MixedCluster
 from tests.compatibility.releases import extract_release
 from tests.support.etcd_server import NEEDS_ETCD
+from tests.support.waiting import wait_until
 
 pytestmark = [*NEEDS_ETCD, pytest.mark.slow]
 VALUES = {"node.dram": "16MiB", "node.ssd": "0", "etcd.lease": "2s"}
@@ -51,8 +52,8 @@ def test_leader_that_old_nodes_do_not_know_hands_back(release):
         findings = run_cli("--config", cluster.config_file, "--timeout=20s", "doctor").stdout
         assert "old is too old to learn" in findings
         cluster.terminate("directory")
-        cluster.wait_until(lambda: not cluster.status(30_000).nodes[0].alive)
+        wait_until(lambda: not cluster.status(30_000).nodes[0].alive)
         cluster.restart("directory")
         # The status queries keep the leader busy, so it is not idle.
-        cluster.wait_until(lambda: cluster.status(30_000).nodes[0].ready)
+        wait_until(lambda: cluster.status(30_000).nodes[0].ready)
         assert cluster.leader() == "directory"

@@ -27,9 +27,9 @@ from tests.support.processes import (
     prepend_folder_to_absolute_paths,
     random_loopback_subnet,
     suspend,
-    wait_until,
 )
 from tests.support.seaweed import run_seaweed
+from tests.support.waiting import wait_until
 
 pytestmark = needs_programs("helm")
 CHART = [

@@ -23,8 +23,8 @@ from tests.support.processes import (
     PINFOLD,
     prepend_folder_to_absolute_paths,
     random_loopback_subnet,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yml").read_text())
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]

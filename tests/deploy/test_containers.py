@@ -16,7 +16,7 @@ from tests.deploy.containers import (
 from tests.deploy.deployments import ENGINE_USER, start_chart, start_compose
 from tests.deploy.engine import CHUNK_BYTES, start_engine
 from tests.support.kube import needs_programs
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 FULL_ACCESS = ["mapped", "writable"]

@@ -29,8 +29,8 @@ from tests.support.processes import (
     make_cli_runner,
     prepend_folder_to_absolute_paths,
     random_loopback_subnet,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 FILES = sorted((DEPLOY / "kubernetes").iterdir())
 MANIFESTS = [manifest for file in FILES for manifest in yaml.safe_load_all(file.read_text())]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.deploy.containers import await_ready
 from tests.deploy.test_containers import network  # noqa: F401
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 ENGINE_USER = 2000

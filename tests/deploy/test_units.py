@@ -19,7 +19,8 @@ from pathlib import Path
 import pytest
 
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import PINFOLD, prepend_folder_to_absolute_paths, wait_until
+from tests.support.processes import PINFOLD, prepend_folder_to_absolute_paths
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 UNITS = ROOT / "deploy" / "systemd"

@@ -28,7 +28,7 @@ from pinfold.embed import (
     ServingThread,
 )
 from tests.support.embed_hosts import ROOT, AsyncHost, make_key, read_guide_programs, start_threads
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 PAGE = 4_096
 KEY = make_key("a")

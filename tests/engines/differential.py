@@ -30,7 +30,7 @@ from tests.engines.variations import (
     Setting,
     Variation,
 )
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 BLOCK_FACTOR = {"window": 2, "mla": 2, "recurrent": 2}
 """These need twice the device blocks: they have two KV cache groups, or blocks of half the size."""

@@ -23,7 +23,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]

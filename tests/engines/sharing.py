@@ -12,7 +12,7 @@ from typing import Any
 
 from pinfold import connect
 from pinfold.processes.cluster import LocalCluster
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 Generate = Callable[[list[list[int]]], list[tuple[int, list[int]]]]
 """Runs prompts concurrently, and returns each one's cached token count and output tokens."""

@@ -19,7 +19,7 @@ from urllib.request import urlopen
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.probe import find_free_port
 from tests.engines.helpers import SLOW, read_command_from_docs, require_engine, run_upstream_tests
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("lmcache")
 THEIR_TESTS = Path(

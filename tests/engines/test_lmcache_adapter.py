@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import select
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from importlib import import_module
@@ -17,7 +16,7 @@ import pytest
 from pinfold.embed.local import LocalCache
 from tests.engines.helpers import require_engine
 from tests.support.engine_cluster import make_engines_connect_to_cache
-from tests.support.processes import WAIT_S, wait_until
+from tests.support.waiting import WAIT_S, Stopwatch, wait_until
 
 pytestmark = require_engine("lmcache")
 SIZE = 4_096
@@ -280,7 +279,7 @@ def test_lmcache_jobs_fail_without_blocking_if_unreachable(
     isolated = adapter.PinfoldL2Adapter(
         {"endpoint": unreachable_endpoint, "timeout": "2s", "threads": 2}
     )
-    started = time.monotonic()
+    stopwatch = Stopwatch()
     stored = isolated.submit_store_task(KEYS, make_random_lmcache_memory_objects(4))
     found = isolated.submit_lookup_and_lock_task(KEYS, {0: make_layout()})
     loaded = isolated.submit_load_task(KEYS, make_random_lmcache_memory_objects(4))
@@ -297,7 +296,7 @@ def test_lmcache_jobs_fail_without_blocking_if_unreachable(
         isolated.get_load_event_fd(),
     ):
         wait_for_event_fd(event)
-    assert time.monotonic() - started >= 1
+    assert stopwatch.elapsed_s >= 1
     assert isolated.pop_completed_store_tasks() == {stored: -1}
     assert (
         bitmap_to_list(isolated.query_lookup_and_lock_result(found), KEYS)

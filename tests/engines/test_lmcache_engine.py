@@ -21,7 +21,7 @@ from tests.engines.helpers import (
     require_engine,
 )
 from tests.engines.sharing import BATCH, CACHED_TOKENS, check_engines_share_cache, run_process
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("lmcache")
 CHUNK_TOKENS = 256

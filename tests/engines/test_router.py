@@ -22,7 +22,7 @@ from tests.engines.helpers import (
     run_router,
     run_vllm_servers,
 )
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [*require_engine("vllm"), SLOW]
 REQUESTS = 300

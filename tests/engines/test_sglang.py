@@ -30,7 +30,7 @@ from tests.engines.helpers import (
     read_command_from_docs,
     require_engine,
 )
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
@@ -197,7 +197,7 @@ def storage_factory(empty_tenant_options, model, monkeypatch):
     from sglang.srt.server_args import ServerArgs
 
     # Make each storage behave as if it were in a new process.
-    monkeypatch.setattr("pinfold.engines.sglang.identity._process_start_ns", time.time_ns)
+    monkeypatch.setattr("pinfold.engines.sglang.identity._process_start_ns", time.time_ns)  # noqa: TID251
 
     def make_storage(args=None, resolved=None, envs=None, **options):
         with patch.dict(os.environ, envs or {}):  # also undoes the variables that SGLang sets

@@ -213,7 +213,7 @@ def use_release_0_6(tree):
         use_adapters_of(tree, None)
         with (
             patch("pinfold.engines.sglang_hooks.follow_weights"),  # its hooks cannot be removed
-            patch("pinfold.engines.sglang_identity._process_start_ns", time.time_ns),
+            patch("pinfold.engines.sglang_identity._process_start_ns", time.time_ns),  # noqa: TID251
         ):
             yield
         assert sys.modules["pinfold.engines.sglang_identity"].__file__.startswith(tree)

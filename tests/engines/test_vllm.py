@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -19,7 +18,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_tier_config, require_engine, run_upstream_tests
 from tests.engines.probes import count_chunks_kept_for_kv_events
-from tests.support.processes import wait_until
+from tests.support.waiting import Stopwatch, wait_until
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(5, 780)
@@ -103,10 +102,10 @@ def test_prefill_decode_handoff_gives_same_tokens_despite_crash(cluster, model):
         assert [len(spec.chunks) for spec in specs] == [3], "the three chunks form a run"
         ticket = first.ask(make_prompt(6), **PREFILL)["params"]
         first.kill()
-        started = time.monotonic()
+        stopwatch = Stopwatch()
         assert second.check(make_prompt(6), params=ticket) == 0
-        assert time.monotonic() - started >= 2
-        print(f"computed {time.monotonic() - started:.2f} s after the prefill engine was killed")
+        assert stopwatch.elapsed_s >= 2
+        print(f"computed {stopwatch.elapsed_s:.2f} s after the prefill engine was killed")
 
 
 def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_path_factory):

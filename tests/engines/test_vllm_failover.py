@@ -1,7 +1,6 @@
 """A real vLLM keeps serving while the directory fails over."""
 
 import shutil
-import time
 
 import pytest
 
@@ -9,6 +8,7 @@ from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from tests.engines.helpers import ROOT, SLOW, request_completion, require_engine, run_vllm_servers
 from tests.engines.test_vllm_serve import MODEL, cached_tokens
+from tests.support.waiting import Stopwatch, spend_time, wait_until
 
 pytestmark = require_engine("vllm")
 
@@ -31,14 +31,14 @@ def test_vllm_output_is_unchanged_by_directory_failover():
             )
 
         expected = [request_completion(one, MODEL, prompt, 8) for prompt in prompts[:4]]
-        cluster.wait_until(lambda: count_stored_groups() == 4)
+        wait_until(lambda: count_stored_groups() == 4)
         leader = cluster.leader()
         cluster.kill(leader)
         responses = [request_completion(other, MODEL, prompt, 8) for prompt in prompts[:3]]
         assert cluster.leader() != leader
         cluster.wait_ready()
         expected.append(request_completion(one, MODEL, prompts[4], 8))
-        cluster.wait_until(lambda: count_stored_groups() == 5)
+        wait_until(lambda: count_stored_groups() == 5)
         responses += [request_completion(other, MODEL, prompt, 8) for prompt in prompts[3:]]
     assert [each["choices"][0]["text"] for each in responses] == [
         each["choices"][0]["text"] for each in expected
@@ -63,10 +63,10 @@ def test_vllm_keeps_its_hits_while_etcd_is_down():
             responses = [request_completion(engine, MODEL, prompt, 4) for prompt in prompts]
             return [(each["choices"][0]["text"], cached_tokens(each)) for each in responses]
 
-        cluster.wait_until(lambda: [tokens for _, tokens in ask()] == [256] * 3, 120_000)
+        wait_until(lambda: [tokens for _, tokens in ask()] == [256] * 3, wait_s=120)
         expected = ask()
         cluster.kill("etcd1")
-        until = time.monotonic() + 60
-        while time.monotonic() < until:
+        outage = Stopwatch()
+        while outage.elapsed_s < 60:
             assert ask() == expected
-            time.sleep(10)
+            spend_time(10)

@@ -13,7 +13,7 @@ from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, list_run_lengths, make_lora, make_model, require_engine
 from tests.engines.patches import use_adapters_of
 from tests.engines.variations import LAYOUTS, YARN
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(5)

@@ -7,7 +7,7 @@ import pytest
 from pinfold import connect
 from tests.engines.helpers import SLOW, require_engine
 from tests.engines.lookup_log import record_lookups
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 DOCUMENT = [1] * 40

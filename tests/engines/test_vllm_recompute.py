@@ -16,7 +16,7 @@ from tests.engines.helpers import (
 from tests.engines.patches import ignore_probes, probe_every_declined_load
 from tests.engines.probes import set_fetch_time
 from tests.engines.variations import LAYOUTS
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(1)

@@ -6,7 +6,7 @@ from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, list_run_lengths, make_model, require_engine
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(1, 3 * 256 + 5)

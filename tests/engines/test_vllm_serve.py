@@ -21,7 +21,7 @@ from tests.engines.helpers import (
     run_router,
     run_vllm_servers,
 )
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

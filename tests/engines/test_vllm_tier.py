@@ -4,7 +4,6 @@
 """
 
 import os
-import time
 from contextlib import ExitStack
 from dataclasses import fields
 from functools import partial
@@ -13,7 +12,7 @@ import pytest
 
 from pinfold import connect
 from tests.engines.helpers import make_engine_config, make_model, require_engine
-from tests.support.processes import wait_until
+from tests.support.waiting import spend_time, wait_until
 
 pytestmark = require_engine("vllm")
 KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
@@ -263,7 +262,7 @@ def test_waiting_for_prefill_kv_does_not_delay_other_requests(tiering_manager_fa
     assert second.load() == []
     for _ in range(10):
         assert second.lookup(request) == ["RETRY"] * 4
-        time.sleep(0.01)
+        spend_time(0.01)
     assert first.store() == second.load(request)
 
 

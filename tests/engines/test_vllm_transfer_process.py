@@ -12,7 +12,7 @@ from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, require_engine
 from tests.engines.patches import break_transfer_process
 from tests.engines.variations import LAYOUTS
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
 OPTIONS = LAYOUTS["tensor parallel"] | {

@@ -1,7 +1,5 @@
 """Transfers in vLLM's workers: concurrency, long prompts, failures, metrics and the self-test."""
 
-import time
-
 import pytest
 
 from pinfold import connect
@@ -17,7 +15,7 @@ from tests.engines.helpers import (
 )
 from tests.engines.probes import change_one_weight, reset_prefix_cache_twice
 from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
-from tests.support.processes import wait_until
+from tests.support.waiting import Stopwatch, wait_until
 
 pytestmark = require_engine("vllm")
 CHUNK_BYTES = 512 << 10
@@ -160,16 +158,16 @@ def test_frozen_cluster_fails_no_request(cluster, model, frozen):
     expected = store_prompts(model, cluster.endpoint, prompts[:6])
     with start_engine(model, cluster.endpoint, **METRICS) as llm:
         llm.ask(make_prompt(99))
-        started = time.monotonic()
+        stopwatch = Stopwatch()
         llm.generate_for_concurrent_prompts(prompts[6:])
-        healthy_s = time.monotonic() - started
+        healthy_s = stopwatch.elapsed_s
         llm.settle()
         for name in frozen:
             cluster.pause(name)
         try:
-            started = time.monotonic()
+            stopwatch = Stopwatch()
             answers = llm.generate_for_concurrent_prompts(prompts[:6])
-            print(f"six prompts took {time.monotonic() - started - healthy_s:.2f} s longer")
+            print(f"six prompts took {stopwatch.elapsed_s - healthy_s:.2f} s longer")
         finally:
             for name in frozen:
                 cluster.resume(name)

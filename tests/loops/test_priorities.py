@@ -2,7 +2,6 @@
 
 from contextlib import closing
 from threading import Event
-from time import sleep
 from types import SimpleNamespace
 
 import pytest
@@ -27,6 +26,7 @@ from tests.support.executor_harness import (
     make_tier_instance_of_copy,
     wait_for_completions,
 )
+from tests.support.waiting import spend_time
 
 MIB = 2**20
 HIGH, NORMAL, LOW = COPIES = [CopyId(0, number, 0) for number in (1, 2, 3)]
@@ -133,7 +133,7 @@ def test_io_runs_in_deadline_order_and_bulk_writes_wait_for_reads():
                 ReleaseInstance(job, make_tier_instance_of_copy(CopyId(0, copy, 0), Tier.SSD))
             )
         executor.submit(make_ssd_write(9, 9))
-        sleep(0.05)
+        spend_time(0.01)  # a write that did not wait would complete meanwhile
         early = executor.poll()
         unblocked.set()
         assert not early

@@ -5,7 +5,6 @@ The tests use virtual time, except the one for the queue.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -36,7 +35,7 @@ from pinfold.metrics.latency import (
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, GROUPS, SPECS, Run
-from tests.support.processes import wait_until
+from tests.support.waiting import spend_time, wait_until
 
 
 def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
@@ -81,7 +80,7 @@ def test_slowest_stage_is_reported_as_the_bottleneck(slow: dict[str, Any], step:
 
 class SlowTier(PhantomTier):
     def load(self, *arguments: Any) -> Any:
-        time.sleep(0.02)
+        spend_time(0.02)
         return super().load(*arguments)
 
 

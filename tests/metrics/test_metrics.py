@@ -48,7 +48,8 @@ from tests.processes.test_node_senders import (
     loop_fixture,  # noqa: F401
     recording_transport_fixture,  # noqa: F401  # imported so that pytest finds the fixtures
 )
-from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import SHORT_LEASE, make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 from tests.support.zmq_harness import poll_until
 
 METRIC_NAMES = """

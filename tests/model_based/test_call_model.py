@@ -1,6 +1,5 @@
 """The call model (pinfold/verify/simulator/calls) under Hypothesis, and against real processes."""
 
-import time
 from contextlib import ExitStack, closing, nullcontext, suppress
 
 import pytest
@@ -13,7 +12,6 @@ from pinfold import CallFailed, Connection, connect
 from pinfold.core.client.rpc import STREAMED_BYTES_MIN
 from pinfold.core.errors import InvariantViolation
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.system.clock import monotonic
 from pinfold.verify.simulator.calls import expiry, prompts, puts, queries, steps
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.execution import (
@@ -26,7 +24,7 @@ from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault, Value
 from pinfold.verify.simulator.calls.prompts import NODES, draw_key
 from pinfold.verify.simulator.config import Rng
 from tests.support.awaiting import AwaitingConnection
-from tests.support.processes import WAIT_S
+from tests.support.waiting import wait_until
 
 DICE = st.integers(0, 2**32)
 STEPS = st.sampled_from([step for step, weight in steps.WEIGHTS.items() for _ in range(weight)])
@@ -192,12 +190,20 @@ class Processes:
         self.cluster.wait_ready()
 
     def wait_until_passes(self, check):
-        deadline = monotonic() + WAIT_S
-        while monotonic() < deadline:
-            with suppress(InvariantViolation, CallFailed):
-                return check()
-            time.sleep(0.02)
-        return check()
+        failures = []
+
+        def try_check():
+            try:
+                check()
+            except (InvariantViolation, CallFailed) as failure:
+                failures.append(failure)
+                return False
+            return True
+
+        try:
+            wait_until(try_check, "the check passes")
+        except AssertionError as timeout:
+            raise (failures[-1] if failures else timeout) from timeout
 
 
 def connect_to_one_cell(endpoint, **values):

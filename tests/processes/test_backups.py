@@ -20,7 +20,8 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from pinfold.processes.probe import find_free_port
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
-from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

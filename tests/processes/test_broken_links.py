@@ -8,6 +8,7 @@ import pinfold
 from pinfold.cli import main
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 NUMBERS = count()
@@ -45,7 +46,7 @@ def test_client_cut_off_from_a_node_misses_stores_again_and_hits(cluster, capsys
     assert other.find_prefix(prompts[1], request="held") == 3
     with cluster.partition("engine", "n1"):
         assert load(cache, untouched, timeout_ms=200) == []
-        cluster.wait_until(lambda: read_links(cluster))
+        wait_until(lambda: read_links(cluster))
         assert cache.find_prefix(untouched) == 0
         assert cache.find_prefix(untouched, request="r") == 0
         assert other.find_prefix(untouched) == 3
@@ -59,7 +60,7 @@ def test_client_cut_off_from_a_node_misses_stores_again_and_hits(cluster, capsys
         [line] = [each for each in capsys.readouterr().out.splitlines() if "broken link" in each]
         assert line.endswith(" <-> node n1")
         assert f"cannot reach the node at {cluster.member('n1').endpoint}" in caplog.text
-    cluster.wait_until(lambda: cache.find_prefix(untouched) == 3 and not read_links(cluster))
+    wait_until(lambda: cache.find_prefix(untouched) == 3 and not read_links(cluster))
 
 
 def test_read_moves_to_another_copy_within_its_timeout(cluster):
@@ -76,7 +77,7 @@ def test_put_rewrites_a_group_that_no_other_node_can_fetch(cluster):
     keys = store_prompt(cache, run=3)
     with cluster.partition("n1", ["writer", "n2"]):
         assert load(cache, keys, timeout_ms=200) == []
-        cluster.wait_until(lambda: cache.find_prefix(keys) == 0, 15_000)
+        wait_until(lambda: cache.find_prefix(keys) == 0, wait_s=15)
         cache.store_chain(keys, [CHUNK] * 3, run=3)
         assert load(cache, keys) == [CHUNK] * 3
-        cluster.wait_until(lambda: "node n2 <-> node n1" in read_links(cluster))
+        wait_until(lambda: "node n2 <-> node n1" in read_links(cluster))

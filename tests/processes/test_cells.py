@@ -20,13 +20,8 @@ from pinfold.engines.chunks import Chunks
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.settings.cells import parse_cell_endpoints
-from tests.support.processes import (
-    PINFOLD,
-    SHORT_INTERVALS,
-    make_cli_runner,
-    make_small_cluster,
-    wait_until,
-)
+from tests.support.processes import PINFOLD, SHORT_INTERVALS, make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -9,7 +9,6 @@ import re
 import socket
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from itertools import count
 from multiprocessing import forkserver
@@ -22,6 +21,7 @@ from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterError
 from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.waiting import Stopwatch
 
 pytestmark = pytest.mark.processes
 NUMBERS = count()
@@ -55,9 +55,9 @@ def put_group(cache, size=100, **options):
 
 @contextmanager
 def assert_takes_at_least(seconds):
-    started = time.monotonic()
+    stopwatch = Stopwatch()
     yield
-    assert time.monotonic() - started >= seconds
+    assert stopwatch.elapsed_s >= seconds
 
 
 @pytest.mark.parametrize(

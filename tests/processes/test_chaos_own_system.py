@@ -4,7 +4,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from contextlib import suppress
 
 import pytest
@@ -13,6 +12,7 @@ from pinfold.processes.cluster import ClusterError
 from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.support.embed_hosts import ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -72,12 +72,8 @@ def receive(connection):
 
 
 def fails_to_send(connection):
-    deadline = time.monotonic() + WAIT_S
     with suppress(ConnectionError):
-        while time.monotonic() < deadline:
-            connection.sendall(b"ping")
-            time.sleep(0.01)
-        return False
+        wait_until(lambda: connection.sendall(b"ping"), "a send fails", WAIT_S)
     return True
 
 

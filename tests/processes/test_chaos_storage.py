@@ -22,7 +22,7 @@ def test_one_blocked_call_polls_for_all(tmp_path, monkeypatch, kind, seconds):
     polled = threading.Semaphore(0)
     sleeping = set()
     counts = []
-    sleep = time.sleep
+    sleep = time.sleep  # noqa: TID251  the kit's own polls
 
     def count_and_sleep(duration):
         if threading.current_thread().name.startswith("blocked"):

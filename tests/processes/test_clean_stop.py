@@ -7,7 +7,8 @@ import pytest
 import pinfold
 from pinfold.processes.cluster import LocalCluster
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import make_cli_runner, wait_until
+from tests.support.processes import make_cli_runner
+from tests.support.waiting import wait_until
 
 
 def make_chain(name, chunks):
@@ -51,7 +52,7 @@ def test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks():
             cluster.terminate(node)
             cluster.restart(node)
             cluster.wait_ready([node])
-        cluster.wait_until(lambda: count_usable(cache, [coldest, *RECENT]) == 33)
+        wait_until(lambda: count_usable(cache, [coldest, *RECENT]) == 33)
         assert count_usable(cache, OLD) >= before - 64, "more than the DRAM was evicted"
 
 

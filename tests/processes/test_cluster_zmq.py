@@ -28,13 +28,12 @@ from pinfold.transport.codec import encode_message
 from tests.support.processes import (
     FAST,
     SHORT_LEASE,
-    WAIT_S,
     Cli,
     make_cli_runner,
     make_small_cluster,
     retry_until_served,
-    wait_until,
 )
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.processes
 

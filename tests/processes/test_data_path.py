@@ -18,7 +18,8 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE, read_counters
-from tests.support.zmq_harness import WAIT_S, poll_until
+from tests.support.waiting import WAIT_S
+from tests.support.zmq_harness import poll_until
 
 pytestmark = pytest.mark.processes
 

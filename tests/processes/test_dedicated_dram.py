@@ -15,8 +15,9 @@ from pinfold.processes.probe import find_free_port
 from pinfold.settings.keys import read_key
 from pinfold.settings.sources import load
 from pinfold.transport.resolver import Resolver
-from tests.support.processes import FAST, make_cli_runner, wait_until
+from tests.support.processes import FAST, make_cli_runner
 from tests.support.site import Site, stop
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

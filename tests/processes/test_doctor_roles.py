@@ -9,8 +9,9 @@ from pinfold.cli.doctor import folders, tiers
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import load
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import make_cli_runner, wait_until
+from tests.support.processes import make_cli_runner
 from tests.support.site import Site
+from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
 FILES = {

@@ -3,7 +3,8 @@
 import pytest
 
 import pinfold
-from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -27,16 +27,14 @@ from pinfold.settings.keys import (
     write_allowlist,
 )
 from pinfold.settings.sources import load
-from pinfold.system.clock import monotonic
 from pinfold.transport.keys import public_key_of, strip_public_key
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import FAST, Cli, make_cli_runner, wait_until
+from tests.support.processes import FAST, Cli, make_cli_runner
+from tests.support.waiting import assert_is_prompt, wait_until
 
 pytestmark = pytest.mark.processes
 
 BLOCK = bytes(range(256)) * 16
-PROMPT_S = 10.0
-"""Time limit for a prompt refusal: generous for a loaded host, but below the call deadlines."""
 
 
 class SecuredCluster:
@@ -82,11 +80,9 @@ def make_cache_key(tenant: str, prefix: str = "p") -> pinfold.Key:
 
 def expect_refusal(call: Callable[[], Any], reason: str) -> CallFailed:
     """Assert that `call` is promptly refused with `reason`, and return the error."""
-    started = monotonic()
-    with pytest.raises(CallFailed) as failed:
+    with assert_is_prompt(), pytest.raises(CallFailed) as failed:
         call()
     assert failed.value.refusal.reason == reason, failed.value
-    assert monotonic() - started < PROMPT_S
     return failed.value
 
 
@@ -266,14 +262,14 @@ def test_revoked_key_is_refused_on_open_connections(
             allowlist,
             {key: role for key, role in read_allowlist(allowlist).items() if key != public},
         )
-        revoked_at = monotonic()
-        assert (
-            wait_until(lambda: refusal_reason(cache.status), "the directory refuses") == "Forbidden"
-        )
-        assert wait_until(
-            lambda: refusal_reason(lambda: cache.read(route)), "the node refuses"
-        ) in ("Forbidden", "Unreachable")
-        assert monotonic() - revoked_at < PROMPT_S
+        with assert_is_prompt():
+            assert (
+                wait_until(lambda: refusal_reason(cache.status), "the directory refuses")
+                == "Forbidden"
+            )
+            assert wait_until(
+                lambda: refusal_reason(lambda: cache.read(route)), "the node refuses"
+            ) in ("Forbidden", "Unreachable")
         wait_until(
             lambda: "its key has been revoked" in secured_cluster.read_member_log("n1"),
             "the node logs the revocation",

@@ -13,7 +13,8 @@ from pinfold.system import clock
 from pinfold.testing import ChaosCluster
 from tests.support.launcher import constants, stalls
 from tests.support.launcher.slow_clock import SLOWDOWN
-from tests.support.processes import PINFOLD, make_small_cluster, suspend, wait_until
+from tests.support.processes import PINFOLD, make_small_cluster, suspend
+from tests.support.waiting import wait_until
 
 KEY = pinfold.Key("t", "m", "1", pinfold.Layout(), "chunk", 1)
 

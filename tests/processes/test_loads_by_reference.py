@@ -13,8 +13,9 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings import keys
 from pinfold.transport.base import MIB
 from pinfold.transport.streams import Batch, Response
-from tests.support.processes import LONG_LEASE, wait_until
+from tests.support.processes import LONG_LEASE
 from tests.support.streams import connect, find_address, make_key, open_stream, start_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -16,7 +16,8 @@ from pinfold.core.answers import Described
 from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout
 from pinfold.processes.cluster import LocalCluster
-from tests.support.processes import make_cli_runner, make_small_cluster, wait_until
+from tests.support.processes import make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -113,7 +114,8 @@ def test_in_memory_directory_commands_do_not_write_to_disk(
     put_group(cache, "busy")
     file = cluster.store_folder / DATA_NAME
     wait_until(
-        lambda: time.time_ns() - file.stat().st_mtime_ns > 10**9, "the startup writes have finished"
+        lambda: time.time_ns() - file.stat().st_mtime_ns > 10**9,  # noqa: TID251  a wall time
+        "the startup writes have finished",
     )
     written = file.stat().st_mtime_ns
     for _ in range(200):

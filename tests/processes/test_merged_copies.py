@@ -7,7 +7,8 @@ import pytest
 
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import FAST, wait_until
+from tests.support.processes import FAST
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -35,8 +35,8 @@ from pinfold.settings.sources import load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
 from tests.support.node_harness import NodeHarness
-from tests.support.processes import wait_until
 from tests.support.threads import list_running_threads
+from tests.support.waiting import wait_until
 
 put_sample = TierConformance.put
 N1 = NodeName("n1")

@@ -36,8 +36,8 @@ from tests.support.processes import (
     SHORT_LEASE,
     make_cli_runner,
     make_small_cluster,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 
 def make_cache_key(name):
@@ -94,7 +94,8 @@ def test_restore_works_on_a_mount_point(data_dir):
 
 def test_restore_starts_above_revision_given_by_after_option(data_dir, capfd):
     cli = make_cli_runner(capfd, ("restore", "--data", str(data_dir)))
-    ahead = restoration.revision_upper_bound_for_time(int(time.time()) + 10**6)
+    now_s = int(time.time())  # noqa: TID251  revisions follow the wall clock
+    ahead = restoration.revision_upper_bound_for_time(now_s + 10**6)
     with open_store(data_dir) as store:
         store.fence(ahead)
     assert f"--after {ahead}" in cli(code=1).err
@@ -141,7 +142,8 @@ def test_copied_local_cache_opens_with_stale_metadata(tmp_path):
         with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "cache") as cache:
             cache.put_cache(make_cache_key(name), [name.encode()])
         shutil.copytree(tmp_path / "cache" / part, tmp_path / "copy" / part)
-    time.sleep(0.6)  # each time the cache opens, it reserves revisions for the next half second
+    # Each time the cache opens, it reserves revisions for the next half second.
+    time.sleep(0.6)  # noqa: TID251  revisions follow the wall clock
     with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "copy") as cache:
         assert [
             bytes(cache.get_cache(make_cache_key(name)).data[0]) for name in ("first", "second")

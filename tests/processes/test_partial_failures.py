@@ -8,6 +8,7 @@ import pytest
 import pinfold
 from pinfold.cli import main
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 NUMBERS = count()
@@ -28,9 +29,7 @@ def running_cluster():
 @pytest.fixture(name="cluster")
 def cluster_fixture(running_cluster):
     running_cluster.heal()
-    running_cluster.wait_until(
-        lambda: not any(line.symptoms for line in running_cluster.status().nodes)
-    )
+    wait_until(lambda: not any(line.symptoms for line in running_cluster.status().nodes))
     return running_cluster
 
 
@@ -48,7 +47,7 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
     cache = cluster.connect()
     config = ["--config", str(cluster.config_file)]
     with cluster.partition("directory", "n2", one_way=True):
-        cluster.wait_until(
+        wait_until(
             lambda: (
                 [line.node for line in cluster.status().nodes if line.alive and not line.ready]
                 == ["n2"]
@@ -57,7 +56,7 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
         assert "n2" not in {node_of(cache, put_group(cache, node="n2")) for _ in range(5)}
         assert "puts_started_again" not in cache.counters
         # The counter behind /readyz. The node detects the failure independently of the directory.
-        cluster.wait_until(lambda: (cluster.figures()["node/n2"] or {}).get("process.ready") == 0)
+        wait_until(lambda: (cluster.figures()["node/n2"] or {}).get("process.ready") == 0)
         main([*config, "status", "--json"])
         assert "n2" in json.loads(capsys.readouterr().out)["unhealthy"]
         assert main([*config, "doctor", "--timeout=5s"]) == 1
@@ -87,7 +86,7 @@ def test_drain_avoids_a_target_that_cannot_reach_the_source(cluster):
     key = put_group(cache, node="n1")
     with cluster.partition("n1", "n2"):
         cache.drain("n1")
-        cluster.wait_until(lambda: node_of(cache, key) == "n3")
+        wait_until(lambda: node_of(cache, key) == "n3")
         assert "gets no response from node n1" in [
             symptom.detail for line in cluster.status().nodes for symptom in line.symptoms
         ]
@@ -117,7 +116,7 @@ def test_puts_avoid_all_nodes_that_the_client_cannot_reach(cluster, monkeypatch,
         restarts = cache.counters["puts_started_again"]
         assert {node_of(cache, put_group(cache, node=node)) for node in ("n2", "n3") * 5} == {"n1"}
         assert cache.counters["puts_started_again"] < restarts + 5
-    cluster.wait_until(lambda: node_of(cache, put_group(cache, node="n2")) == "n2")
+    wait_until(lambda: node_of(cache, put_group(cache, node="n2")) == "n2")
 
 
 def test_connection_reconnects_to_a_redeployed_cluster():
@@ -130,7 +129,7 @@ def test_connection_reconnects_to_a_redeployed_cluster():
             ChaosCluster(ClusterOptions(nodes=("n1",), values=VALUES, endpoint=old.endpoint)),
             cache,
         ):
-            old.wait_until(lambda: hold in cache.lost_holds)
+            wait_until(lambda: hold in cache.lost_holds)
             with pytest.raises(pinfold.CallFailed, match="UnknownGroup"):
                 cache.get_cache(key)  # the old node still runs
             assert cache.pin_cache(put_group(cache)).hold.session != hold.session

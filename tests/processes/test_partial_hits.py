@@ -8,8 +8,8 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from tests.support import partial_hits, prompts
 from tests.support.partial_hits import load, make_blocks, store_run
-from tests.support.processes import wait_until
 from tests.support.prompts import make_chain
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -15,7 +15,8 @@ import pytest
 
 import pinfold
 from pinfold.settings.sources import load
-from tests.support.processes import make_cli_runner, wait_until
+from tests.support.processes import make_cli_runner
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/backends.md").read_text(encoding="utf-8")

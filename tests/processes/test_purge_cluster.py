@@ -15,8 +15,8 @@ from tests.support.processes import (
     make_small_cluster,
     poll_purge,
     retry_until_served,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -22,8 +22,8 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import BUFFER_POOL, buffer_address
-from tests.support.processes import wait_until
 from tests.support.slabs import flip_bit_in_memory, read_slab
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -186,7 +186,7 @@ def start_stalled_load(cluster, key, buffer):
     reader = cluster.connect(f"reader{next(NUMBERS)}", timeout_ms=60_000)
     with cluster.limit_bandwidth("n1", bytes_per_s=4 * MIB, one_way=True):
         load = reader.submit_get_into(key, buffer)
-        cluster.wait_until(lambda: buffer[0])
+        wait_until(lambda: buffer[0])
         return reader, load, cluster.limit_bandwidth("n1", bytes_per_s=MIB, one_way=True)
 
 
@@ -229,11 +229,11 @@ def test_slow_writer_never_overwrites_the_next_group(small_cluster):
 
     with small_cluster.limit_bandwidth("writer", "n1", bytes_per_s=MIB, one_way=True):
         writer.submit_put(key, [b"w" * size])
-        small_cluster.wait_until(lambda: b"w" * 4_096 in read_slab(small_cluster))
+        wait_until(lambda: b"w" * 4_096 in read_slab(small_cluster))
         writer.close(timeout_ms=100)
         cache.put_cache(after, [b"n" * size])
     # The relay still delivers what it has buffered, and then closes the connection.
-    small_cluster.wait_until(lambda: not cache.stat(small_cluster.nodes["n1"].endpoint).guards)
+    wait_until(lambda: not cache.stat(small_cluster.nodes["n1"].endpoint).guards)
     assert bytes(cache.get_cache(after).data[0]).count(b"n") == size
 
 

@@ -11,6 +11,7 @@ from pinfold.testing.chaos.resources import RESOURCES
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE, read_counters
+from tests.support.waiting import wait_until
 
 VALUES = {
     "node.dram": "256MiB",
@@ -61,9 +62,7 @@ def test_servers_keep_their_data_and_recover(resource):
             assert fresh.get_cache(key).data[0] == make_block(key)
         assert fresh.await_purged(purge).outcome == "purged"
         sent = "process.streams.sent_bytes"
-        cluster.wait_until(
-            lambda: fresh.get_cache(new) and read_counters(cluster)[sent] > before[sent]
-        )
+        wait_until(lambda: fresh.get_cache(new) and read_counters(cluster)[sent] > before[sent])
 
 
 def test_first_large_zeromq_message_needs_no_descriptor():

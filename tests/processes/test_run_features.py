@@ -8,6 +8,7 @@ from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from tests.support.live_folders import read_files
 from tests.support.prompts import list_run_lengths, load, make_blocks, make_chain, store
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 VALUES = {
@@ -30,7 +31,7 @@ def store_in_every_tier(cluster, cache):
     store(cache, keys[:8], node="n1")
     cache.await_settled(keys[1], cache.move_cache(keys[1], "shared").move)
     store(cache, make_chain(100, tenant="filler"), node="n1")
-    cluster.wait_until(lambda: cache.describe(keys[4]).copies[0].tier is Tier.SSD)
+    wait_until(lambda: cache.describe(keys[4]).copies[0].tier is Tier.SSD)
     store(cache, keys, 8, node="n2")
     assert list_run_lengths(cache, keys) == [4, 4, 4]
     return keys
@@ -43,7 +44,7 @@ def test_restored_runs_are_read_in_part_from_every_tier(cluster):
     cluster.restart("directory")
     cluster.restart("n1")
     cache = cluster.connect()
-    cluster.wait_until(lambda: len(cache.locate(keys, touch=False).routes) == 12)
+    wait_until(lambda: len(cache.locate(keys, touch=False).routes) == 12)
     for key in keys[2::4]:
         assert list(map(bytes, cache.get_cache(key).data)) == make_blocks(key)
     assert (list_run_lengths(cache, keys), load(cache, keys)) == ([4, 4, 4], 12)

@@ -4,7 +4,8 @@ import pytest
 
 from pinfold.core.commands import Status
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import make_small_cluster, wait_until
+from tests.support.processes import make_small_cluster
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.processes

@@ -14,7 +14,8 @@ from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.processes.probe import find_free_port
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served, wait_until
+from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served
+from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
 

@@ -14,6 +14,7 @@ from tests.support.processes import LONG_LEASE, poll_purge
 from tests.support.slabs import read_slab
 from tests.support.stalling_client import FILLER, READ_BYTES, STORED, WRITE_BYTES, WRITTEN, make_key
 from tests.support.streams import DirectWriteCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.parametrize("path", ["local", "encrypted"])]
 both_ends = pytest.mark.parametrize("end", ["resume", "kill"])
@@ -50,14 +51,14 @@ def start_stalled_client(cluster, call, path, name):
 
 def resume_until_exit(cluster, client):
     cluster.resume(client.name)
-    cluster.wait_until(lambda: not client.alive, 90_000)
+    wait_until(lambda: not client.alive, wait_s=90)
     assert client.exit_code == 0, client.log_file.read_text()
     return client.log_file.read_text()
 
 
 def wait_for_stalled_bytes(cluster, size):
     name = "process.streams.stalled_bytes"
-    cluster.wait_until(lambda: (cluster.figures()["node/n1"] or {}).get(name) == size)
+    wait_until(lambda: (cluster.figures()["node/n1"] or {}).get(name) == size)
 
 
 def overfill(cache):

@@ -10,8 +10,9 @@ from pinfold.loops.client.streams import JOBS_PER_NODE_MAX
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import MIB
-from tests.support.processes import LONG_LEASE, wait_until
+from tests.support.processes import LONG_LEASE
 from tests.support.streams import make_key, read_metric
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 VALUES = {"node.dram": "64MiB", "directory.grace": "50ms", "directory.node_lease": LONG_LEASE}

@@ -9,7 +9,6 @@ from contextlib import ExitStack, closing, suppress
 from itertools import count, takewhile
 from pathlib import Path
 from threading import Thread
-from time import monotonic
 
 import pytest
 
@@ -27,7 +26,8 @@ from pinfold.transport.envelope import RunItem
 from pinfold.transport.frames import POOL_BYTES
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, Response, Stream, connect_stream
-from tests.support.processes import LONG_LEASE, wait_until
+from tests.support.launcher import slow_clock
+from tests.support.processes import LONG_LEASE
 from tests.support.stream_fuzzer import fuzz, read_memory_bytes
 from tests.support.streams import (
     Middlebox,
@@ -39,6 +39,7 @@ from tests.support.streams import (
     read_metric,
     start_cluster,
 )
+from tests.support.waiting import Stopwatch, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -301,7 +302,8 @@ def test_fuzzed_streams_leave_the_node_serving(stack):
 @sends_bad_input
 def test_ten_minutes_of_fuzzing(stack):
     first = int.from_bytes(os.urandom(4))
-    end_s = monotonic() + 600
-    cases = fuzz(start_cluster(stack), takewhile(lambda _: monotonic() < end_s, count(first)))
+    stopwatch = Stopwatch()
+    seeds = takewhile(lambda _: stopwatch.elapsed_s * slow_clock.SLOWDOWN < 600, count(first))
+    cases = fuzz(start_cluster(stack), seeds)
     print(f"{cases} cases from seed {first}")
     assert cases > 400

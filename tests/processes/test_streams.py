@@ -21,7 +21,7 @@ from pinfold.system import gil
 from pinfold.transport.base import KIB, LIMITS, MIB
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Done, Handshake, Response, connect_stream
-from tests.support.processes import poll_purge, wait_until
+from tests.support.processes import poll_purge
 from tests.support.slabs import read_slab
 from tests.support.streams import (
     WAIT_FOR_STALLED_WRITERS,
@@ -34,6 +34,7 @@ from tests.support.streams import (
     read_metric,
     start_cluster,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 

@@ -11,7 +11,7 @@ import pytest
 import pinfold
 from pinfold.cli import main
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 NUMBERS = count()

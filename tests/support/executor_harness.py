@@ -1,7 +1,6 @@
 """Helpers for tests of the storage I/O executors: sample copies, operations and polling."""
 
 import select
-from time import monotonic
 from typing import Any
 
 from pinfold.backends.tiers.executor import InlineExecutor, ThreadedExecutor
@@ -9,6 +8,7 @@ from pinfold.core.effects import CloneInstance, Instance, StoreBlocks
 from pinfold.core.events import Completion
 from pinfold.core.ids import CopyId, NodeName, Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
+from tests.support.waiting import wait_until
 
 STORE = NodeName("store")
 AnyExecutor = InlineExecutor | ThreadedExecutor
@@ -25,12 +25,14 @@ def make_sample_copy_in_dram(number: int, first_slot: int = 0) -> Sample:
 def wait_for_completions(executor: AnyExecutor, count: int) -> list[Completion]:
     """Poll until `count` completions have arrived, and return them."""
     done: list[Completion] = []
-    deadline = monotonic() + 20
-    while len(done) < count:
-        assert monotonic() < deadline, f"timed out with only these completions: {done}"
-        done += executor.poll()  # first, because an inline transfer signals no descriptor
+
+    def collect() -> bool:
+        done.extend(executor.poll())  # first, because an inline transfer signals no descriptor
         if len(done) < count and isinstance(executor, ThreadedExecutor):
             select.select([executor], [], [], 1)
+        return len(done) >= count
+
+    wait_until(collect, f"{count} jobs have completed", pause_s=0)
     return done
 
 

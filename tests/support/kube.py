@@ -11,7 +11,7 @@ import pytest
 from pinfold.processes.probe import find_free_port
 from tests.support.certificates import issue_certificate
 from tests.support.etcd_server import EtcdServer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 def needs_programs(*names):

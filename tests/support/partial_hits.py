@@ -4,8 +4,8 @@ import random
 from pathlib import Path
 
 from pinfold import Tier
-from tests.support.processes import wait_until
 from tests.support.prompts import make_chain
+from tests.support.waiting import wait_until
 
 RUN = 32
 CHUNK_BYTES = 256 << 10

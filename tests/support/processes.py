@@ -6,7 +6,6 @@ import random
 import re
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,17 +19,10 @@ from pinfold.core.client.calls import Ask
 from pinfold.core.commands import Await
 from pinfold.core.errors import Retry
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-
-try:
-    from pinfold.system.clock import monotonic
-except ImportError:  # an earlier release runs this file
-    from time import monotonic
+from tests.support.waiting import wait_until
 
 PINFOLD = Path(sys.executable).with_name("pinfold")
 """The path of the `pinfold` executable."""
-
-WAIT_S = 20.0
-"""The default timeout, on pinfold's clock. Only a failing test waits this long."""
 
 LONG_LEASE = "60s"
 """A node lease that does not expire during a test, even on a loaded host."""
@@ -100,17 +92,6 @@ def make_cli_runner(capfd: pytest.CaptureFixture[str], leading_args: Sequence[st
         return result
 
     return run_cli
-
-
-def wait_until(condition: Callable[[], Any], description: str, wait_s: float = WAIT_S) -> Any:
-    """Poll `condition` until it returns a truthy value, and return that value."""
-    deadline = monotonic() + wait_s
-    while True:
-        value = condition()
-        if value:
-            return value
-        assert monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.05)
 
 
 def retry_until_served(call: Callable[[], Any], description: str) -> Any:

@@ -13,7 +13,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 BUCKET = "cache"
 fetch = build_opener(ProxyHandler({})).open

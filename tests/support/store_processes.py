@@ -104,7 +104,7 @@ def fork_with_open_store(folder: str) -> None:
         if os.fork() == 0:  # an orphan that outlives parent and child
             for descriptor in (0, 1, 2):
                 os.close(descriptor)
-            time.sleep(5)
+            time.sleep(5)  # noqa: TID251  its lifetime
             os._exit(0)
         os._exit(0)
     os.waitpid(child, 0)

@@ -19,14 +19,13 @@ from pinfold.core.client.calls import BeginGroup
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId
 from pinfold.core.requests import Blocks, Read, Write
-from pinfold.system.clock import monotonic
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.channel import LARGE_FRAME_BYTES
 from pinfold.transport.envelope import RunItem
 from pinfold.transport.streams import Batch, Done, Grant, Response, connect_stream
 from tests.support.launcher.slow_clock import SLOWDOWN
-from tests.support.processes import wait_until
 from tests.support.streams import connect, find_address, read_metric
+from tests.support.waiting import now_ms, wait_until
 
 CAP_BYTES = 1_024 * MIB
 """How much private memory the node may map in addition, including the stacks of its threads."""
@@ -98,7 +97,7 @@ def converse(rng, stream, offer, batch):
     setattr(stream, layer, send_damaged)
     stream.frame_bytes_max = LARGE_FRAME_BYTES
     stream.authenticate_to_node(offer if rng.random() < 0.7 else evolve(offer, ticket_2=b""))
-    stream.deadline_s = monotonic() + 0.2 / SLOWDOWN
+    stream.deadline_s = now_ms() / 1_000 + 0.2 / SLOWDOWN
     stream.send_message(batch)
     unanswered = len(batch.reads)
     while unanswered > 0:

@@ -20,7 +20,8 @@ from pinfold.transport.envelope import RunItem
 from pinfold.transport.resolver import Resolver
 from pinfold.transport.streams import Batch, Grant, connect_stream
 from tests.support.launcher import constants
-from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters, wait_until
+from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters
+from tests.support.waiting import wait_until
 
 NUMBERS = count()
 WAIT_FOR_STALLED_WRITERS = {"pinfold.loops.node.stream_threads:STALL_S": 600}

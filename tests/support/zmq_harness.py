@@ -1,8 +1,8 @@
 """Helpers for tests of the ZeroMQ transport: limits, sample messages, polling and fixtures."""
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from select import select
 from typing import Any
 
 import attrs
@@ -14,6 +14,7 @@ from pinfold.core.events import PeerReturned
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.transport.base import Limits
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.waiting import WAIT_S, wait_until
 
 COPY = CopyId(0, 1, 0)
 LONG_TIMEOUTS = Limits(
@@ -31,8 +32,6 @@ SHORT_TIMEOUTS = attrs.evolve(
 )
 """Short timeouts, for tests of unreachable or stopped peers."""
 Wire = ClientWire | ServerWire
-WAIT_S = 10.0
-"""The polling timeout. Only a failing test waits this long."""
 
 
 def make_node_stat_request(number: int = 0) -> requests.NodeStat:
@@ -57,21 +56,60 @@ def send_and_flush(wire: Wire, target: str, message: Any) -> None:
     wire._flush_outboxes()
 
 
-def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
+def poll_until(
+    *wires: Wire, until: Callable[[list[Any]], Any], ignored: Any = PeerReturned
+) -> list[Any]:
     """Poll several transports in one thread until the received messages satisfy `until`.
 
-    Return them as `(source, message)` pairs.
+    Return them as `(source, message)` pairs, without those of the `ignored` types.
     """
     received: list[Any] = []
-    deadline = time.monotonic() + WAIT_S
-    while not until(received):
-        assert time.monotonic() < deadline, (
-            f"timed out after {len(received)} messages; "
-            f"{[(w.take_problems(), w.counters) for w in wires]}"
-        )
+
+    def check_or_poll() -> bool:
+        if until(received):
+            return True
         for wire in wires:
-            received += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]
+            received.extend(pair for pair in wire.poll(2) if not isinstance(pair[1], ignored))
+        return False
+
+    try:
+        wait_until(check_or_poll, pause_s=0)
+    except AssertionError as error:
+        states = [(wire.take_problems(), wire.counters) for wire in wires]
+        error.add_note(f"after {len(received)} messages; {states}")
+        raise
     return received
+
+
+def send_until_received(sender: Wire, receiver: Wire, message: Any, target: str = "") -> list[Any]:
+    """Repeat a message, which a link refuses while it is down, and return the first arrivals."""
+
+    def send_and_poll() -> list[Any]:
+        sender.send(target or receiver.address, message)
+        sender.poll(2)
+        return receiver.poll(2)
+
+    return wait_until(send_and_poll, "the message arrives", pause_s=0)
+
+
+def send_until_unreachable(server: ServerWire, client_name: str) -> list[Any]:
+    """Respond to a client until the server reports unreachable peers, and return those events."""
+
+    def send_and_poll() -> list[Any]:
+        server.send(client_name, make_guard_released_response(1))
+        server.poll(2)
+        return server.unreachable()
+
+    return wait_until(send_and_poll, f"{client_name} is unreachable", pause_s=0)
+
+
+def wait_for_unread_input(server: ServerWire) -> None:
+    """Wait until input has arrived through ZeroMQ or a direct socket, and leave it unread."""
+    direct_sockets = [server._selector._epoll]
+    wait_until(
+        lambda: server._router.socket.poll(0) or select(direct_sockets, [], [], 0)[0],
+        "the server has input",
+    )
 
 
 def make_message_count_condition(count: int) -> Callable[[list[Any]], bool]:

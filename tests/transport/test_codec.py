@@ -3,7 +3,6 @@
 import array
 import sys
 import threading
-import time
 from typing import Any, get_args
 
 import attrs
@@ -40,6 +39,7 @@ from pinfold.transport.codec import (
 )
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
 from tests.support.strategies import make_strategy_for_type
+from tests.support.waiting import spend_time, wait_until
 
 SMALL_LIMITS = Limits(
     head_bytes_max=4 * KIB,
@@ -408,7 +408,7 @@ def test_copy_blocks_releases_the_gil() -> None:
 
     def count_ticks() -> None:
         while not stop.is_set():
-            time.sleep(0.0002)
+            spend_time(0.0002)
             ticks[0] += 1
 
     interval = sys.getswitchinterval()
@@ -417,10 +417,12 @@ def test_copy_blocks_releases_the_gil() -> None:
     sys.setswitchinterval(60)  # switch threads only where the GIL is released explicitly
     try:
         before = ticks[0]
-        deadline = time.monotonic() + 10
-        while ticks[0] == before and time.monotonic() < deadline:
+
+        def copy_and_count_ticks() -> int:
             copy_blocks([block], target)
-        ticked = ticks[0] - before
+            return ticks[0] - before
+
+        ticked = wait_until(copy_and_count_ticks, "the other thread runs", pause_s=0)
     finally:
         sys.setswitchinterval(interval)
         stop.set()

@@ -5,7 +5,6 @@ No name server is queried.
 
 import socket
 import threading
-import time
 
 import pytest
 
@@ -13,16 +12,11 @@ from pinfold.core.requests import NodeStat
 from pinfold.processes.probe import can_bind
 from pinfold.transport import resolver
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.zmq_harness import send_until_received
 
 
 def can_deliver(client, endpoint, server):
-    deadline = time.monotonic() + 10
-    while time.monotonic() < deadline:
-        client.send(endpoint, NodeStat(client.name, "token"))
-        client.poll(10)
-        if server.poll(10):
-            return True
-    return False
+    return send_until_received(client, server, NodeStat(client.name, "token"), endpoint)
 
 
 def test_dns_lookup_is_nonblocking_and_repeated(monkeypatch):

@@ -2,7 +2,6 @@
 
 import errno
 import socket
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -18,16 +17,17 @@ from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.links import LinkState
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.waiting import wait_until
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
-    WAIT_S,
     client_fixture,  # noqa: F401
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
     make_node_stat_request,
     poll_until,
+    send_until_received,
     server_fixture,  # noqa: F401
     transport_factory_fixture,  # noqa: F401
 )
@@ -84,13 +84,7 @@ def test_server_out_of_file_descriptors_stays_on_zmq(
             raise_emfile()
 
     server._unix_listener = full = ExhaustedListener(server._unix_listener)  # type: ignore[assignment]
-    deadline = time.monotonic() + WAIT_S
-    received: list[Any] = []
-    while not received:
-        assert time.monotonic() < deadline, "the message was never received"
-        client.send(server.address, make_node_stat_request(1))
-        client.poll(2)
-        received = server.poll(2)
+    send_until_received(client, server, make_node_stat_request(1))
     assert full.accept_calls <= 1
 
 
@@ -241,14 +235,9 @@ def test_unresponsive_connection_is_replaced(wires: Callable[..., Any]) -> None:
         client.send(address, make_node_stat_request(1))
         poll_until(client, until=lambda _: client.unreachable())
         silent_server.unbind(address)  # established connections stay open
-        while is_port_open(port):
-            time.sleep(0.01)
+        wait_until(lambda: not is_port_open(port), "the port is closed")
         server = wires(ServerWire, address)
-        received: list[Any] = []
-        while not received:  # a host that stalls for half a second loses the new connection too
-            client.send(address, make_node_stat_request(2))
-            client.poll(10)
-            received += server.poll(10)
+        received = send_until_received(client, server, make_node_stat_request(2), address)
         assert received[0] == ("client/a", make_node_stat_request(2))
 
 

@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -27,11 +26,11 @@ from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
 from pinfold.transport.queues import PART_HEADER_BYTES, pack_payload_frame_header
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.open_files import read_descriptors
+from tests.support.waiting import WAIT_S, assert_is_prompt, wait_until
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
-    WAIT_S,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
     make_blocks,
@@ -40,6 +39,7 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     send_and_flush,
+    send_until_received,
     server_fixture,  # noqa: F401
     transport_factory_fixture,  # noqa: F401
 )
@@ -135,13 +135,7 @@ def test_client_limit_admits_new_client_when_one_leaves(wires: Callable[..., Any
     three.send(server.address, make_node_stat_request(3))
     poll_until(server, three, until=lambda _: three.counters.problems.get("WireBusy"))
     one.close()
-    deadline = time.monotonic() + WAIT_S
-    received: list[Any] = []
-    while not received:
-        assert time.monotonic() < deadline
-        three.send(server.address, make_node_stat_request(3))
-        three.poll(10)
-        received += server.poll(10)
+    received = send_until_received(three, server, make_node_stat_request(3))
     assert received[0] == ("client/3", make_node_stat_request(3))
 
 
@@ -378,9 +372,8 @@ def test_close_is_bounded_and_counts_unsent_messages(wires: Callable[..., Any]) 
                     f"tcp://127.0.0.1:{listener.getsockname()[1]}", make_node_stat_request(number)
                 )
         client.poll(20)
-        started = time.monotonic()
-        assert client.close() == 20
-        assert time.monotonic() - started < WAIT_S
+        with assert_is_prompt():
+            assert client.close() == 20
         assert client.close() == 0
         for call in (
             lambda: client.send("client/b", make_node_stat_request()),
@@ -450,9 +443,7 @@ def test_close_flushes_to_a_peer_that_is_still_sending(wires, closer):
     sender.send(receiver_name, make_blocks(1, *[bytes(MIB)] * 8))
     sender.send(receiver_name, make_guard_released_response(2))
     assert sender.close() == 0
-    deadline = time.monotonic() + WAIT_S
-    while len(received) < 2 and time.monotonic() < deadline:
-        send_and_receive()
+    wait_until(lambda: send_and_receive() or len(received) >= 2, "both arrive", pause_s=0)
     assert received == ["1", "2"]
 
 
@@ -476,10 +467,8 @@ def test_close_from_another_thread_interrupts_poll(
         run_once(until_ms)
 
     monkeypatch.setattr(server, "_run_once", start_timer_and_run)
-    started = time.monotonic()
-    with pytest.raises(WireClosed, match="by another thread"):
+    with assert_is_prompt(), pytest.raises(WireClosed, match="by another thread"):
         server.poll(60_000)
-    assert time.monotonic() - started < WAIT_S
     timer.join()
 
 

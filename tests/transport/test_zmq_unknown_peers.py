@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -25,9 +24,10 @@ from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.launcher import slow_clock
+from tests.support.waiting import WAIT_S, Stopwatch
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
-    WAIT_S,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
     make_blocks,
@@ -91,7 +91,7 @@ def test_poll_is_time_bounded_despite_backlog(
     monkeypatch.setattr(
         wire_module,
         "split_batch",
-        lambda frame, **options: time.sleep(0.01) or split_batch(frame, **options),
+        lambda frame, **options: slow_clock.skip(0.01) or split_batch(frame, **options),
     )
     for number in range(50):
         client.send(server.address, make_node_stat_request(number))
@@ -175,9 +175,9 @@ def test_hello_sent_before_servers_first_poll_completes_handshake(
     # The server will see the Hello and the connection event in the same poll.
     poll_until(client, until=lambda _: server._router.socket.poll(0))
     poll_until(client, server, until=make_message_count_condition(1))
-    server.limits = attrs.evolve(server.limits, stranger_ms=200)
-    deadline = time.monotonic() + 0.5
-    while time.monotonic() < deadline:  # a client that receives responses sends no further Hello
+    server.limits = attrs.evolve(server.limits, stranger_ms=40)
+    stopwatch = Stopwatch()
+    while stopwatch.elapsed_s < 0.1:  # a client that receives responses sends no further Hello
         client.send(server.address, make_node_stat_request(1))
         poll_until(client, server, until=make_message_count_condition(1))
         server.send("client/a", make_guard_released_response(1))

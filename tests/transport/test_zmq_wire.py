@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -23,11 +22,11 @@ from pinfold.transport import direct
 from pinfold.transport.base import KIB, MIB, CannotBind, MisuseError, is_endpoint
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.processes import suspend
+from tests.support.waiting import PROMPT_S, Stopwatch, assert_is_prompt, wait_until
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
     SHORT_TIMEOUTS,
-    WAIT_S,
     client_fixture,  # noqa: F401
     make_blocks,
     make_guard_released_response,
@@ -35,8 +34,11 @@ from tests.support.zmq_harness import (
     make_node_stat_request,
     poll_until,
     send_and_flush,
+    send_until_received,
+    send_until_unreachable,
     server_fixture,  # noqa: F401
     transport_factory_fixture,  # noqa: F401
+    wait_for_unread_input,
 )
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -160,9 +162,9 @@ def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) 
 def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> None:
     read_fd, write_fd = os.pipe()
     try:
-        started = time.monotonic()
+        stopwatch = Stopwatch()
         assert server.poll(60, fds=[read_fd]) == []
-        assert 0.05 < time.monotonic() - started < WAIT_S
+        assert 0.05 < stopwatch.elapsed_s < PROMPT_S
         assert server.ready_fds == ()
         os.write(write_fd, b"x")
         assert server.poll(60_000, fds=[read_fd]) == []
@@ -174,7 +176,7 @@ def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> Non
             thread.start()
             assert server.poll(60_000) == []
             thread.join()
-        assert time.monotonic() - started < 60, "a poll ran until its timeout"
+        assert stopwatch.elapsed_s < PROMPT_S, "a poll ran until its timeout"
     finally:
         os.close(read_fd)
         os.close(write_fd)
@@ -189,7 +191,7 @@ def test_messages_received_while_sending_are_not_missed(
         send_and_flush(client, server.address, make_node_stat_request(number))
         # Sending must not consume the socket's readiness notification.
         send_and_flush(server, "client/a", make_guard_released_response(number))
-    time.sleep(0.1)
+    wait_for_unread_input(server)
     assert len(poll_until(server, until=make_message_count_condition(100))) == 100
     assert len(poll_until(client, until=make_message_count_condition(100))) == 100
 
@@ -205,9 +207,8 @@ def test_absent_server_is_unreachable_until_it_starts(
 ) -> None:
     address = f"tcp://127.0.0.1:{find_free_port()}"
     client.send(address, make_node_stat_request(1))
-    started = time.monotonic()
-    assert client.poll(60_000) == []
-    assert time.monotonic() - started < LONG_TIMEOUTS.connect_ms / 1_000
+    with assert_is_prompt(LONG_TIMEOUTS.connect_ms / 1_000):
+        assert client.poll(60_000) == []
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.abandoned == 1
     # Refused at once: nothing is queued for an unreachable peer.
@@ -215,14 +216,9 @@ def test_absent_server_is_unreachable_until_it_starts(
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.refused_unreachable == 1
     server = wires(ServerWire, address)
-    received: list[Any] = []
-    while not (events := client.poll(10)):
-        server.poll(10)
+    events = poll_until(client, server, until=bool, ignored=())
     assert events == [(address, PeerReturned(Peer(address)))]
-    while not received:
-        client.send(address, make_node_stat_request(3))
-        client.poll(10)
-        received += server.poll(10)
+    received = send_until_received(client, server, make_node_stat_request(3), address)
     assert received[0] == ("client/a", make_node_stat_request(3))
 
 
@@ -237,11 +233,7 @@ def test_unknown_or_closed_client_is_unreachable(
     client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     client.close()
-    deadline = time.monotonic() + WAIT_S
-    while not (events := server.unreachable()):
-        assert time.monotonic() < deadline
-        server.send("client/a", make_guard_released_response(1))
-        server.poll(5)
+    events = send_until_unreachable(server, "client/a")
     assert [event.peer for event in events] == ["client/a"]
 
 
@@ -255,18 +247,14 @@ def test_client_reconnects_to_restarted_server(
     lost: list[Any] = []
     poll_until(client, until=lambda _: lost.extend(client.unreachable()) or lost)
     assert [event.peer for event in lost] == [first.address]
-    deadline = time.monotonic() + WAIT_S
-    second = None
-    while second is None:  # ZeroMQ releases an address asynchronously, in its own thread
-        with suppress(CannotBind):
-            second = wires(ServerWire, first.address)
-        assert time.monotonic() < deadline
-    received: list[Any] = []
-    while not received:
-        assert time.monotonic() < deadline
-        client.send(second.address, make_node_stat_request(2))
-        client.poll(5)
-        received += second.poll(5)
+
+    def try_to_bind() -> ServerWire | None:
+        with suppress(CannotBind):  # ZeroMQ releases an address in its own thread
+            return wires(ServerWire, first.address)
+        return None
+
+    second = wait_until(try_to_bind, "the address is free")
+    send_until_received(client, second, make_node_stat_request(2))
     second.send("client/a", make_guard_released_response(2))
     assert (second.address, make_guard_released_response(2)) in poll_until(
         client,
@@ -286,14 +274,13 @@ def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]
     poll_until(slow, quick, server, until=make_message_count_condition(2))
     data = bytes(MIB)
     accepted: list[str] = []
-    started = time.monotonic()
-    for number in range(100):  # the slow client reads nothing meanwhile
-        before = server.counters.accepted
-        server.send("client/slow", make_blocks(number, data))
-        if server.counters.accepted > before:
-            accepted.append(str(number))
-        server.poll(0)
-    assert time.monotonic() - started < WAIT_S
+    with assert_is_prompt():
+        for number in range(100):  # the slow client reads nothing meanwhile
+            before = server.counters.accepted
+            server.send("client/slow", make_blocks(number, data))
+            if server.counters.accepted > before:
+                accepted.append(str(number))
+            server.poll(0)
     assert 20 <= len(accepted) < 100
     assert server.counters.refused_full == 100 - len(accepted)
     assert [event.peer for event in server.unreachable()] == ["client/slow"]
@@ -348,10 +335,8 @@ def test_server_pause_kill_and_return_are_detected(wires: Callable[..., Any]) ->
         return subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True)
 
     def send_until_answered() -> None:
-        deadline = time.monotonic() + WAIT_S
-        while not client.poll(20):
-            assert time.monotonic() < deadline
-            client.send(address, make_node_stat_request(1))
+        request = make_node_stat_request(1)
+        wait_until(lambda: client.poll(20) or client.send(address, request), pause_s=0)
 
     def wait_until_unreachable() -> None:
         poll_until(

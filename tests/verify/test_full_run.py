@@ -31,7 +31,7 @@ from pinfold.verify.checker.full_run import (
     compute_result_key,
 )
 from pinfold.verify.checker.world_file import WorldFile, load_world, parse_world
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SMALL = ("reader_dies", "lapse_forgotten")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,8 @@ from pinfold.verify.mutants import MUTANTS as SHIPPED
 from tests.mutants.edits import ROOT, load_edits
 from tests.mutants.forked import Job, SendMessage, run_jobs_in_forked_processes
 from tests.support.invariant_page import list_what_mutants_break
+from tests.support.launcher import slow_clock
+from tests.support.waiting import Stopwatch
 
 INVARIANTS_WITHOUT_MUTANT = {"LIN-1", "DET-1", "QUIET-1", *[f"CALL-{n}" for n in range(1, 7)]}
 """Tests cover these with faulty histories, repeated runs, and faulty servers and connections."""
@@ -78,12 +79,12 @@ def test_forked_jobs_report_results_errors_and_timeouts() -> None:
         Job("endless", spin_forever, 1),
         Job("broken", raise_lookup_error, 5),
     ]
-    started = time.monotonic()
+    stopwatch = Stopwatch()
     done = {each.key: each for each in run_jobs_in_forked_processes(iter(jobs), 2)}
     assert (done["good"].messages, done["good"].end_reason) == ([7], "")
     assert (done["endless"].messages, done["endless"].end_reason) == (["begun"], "out of time")
     assert done["broken"].messages == [{"error": "LookupError: nothing there"}]
-    assert time.monotonic() - started < 30
+    assert stopwatch.elapsed_s < 30 / slow_clock.SLOWDOWN
 
 
 ENTRY = """

@@ -12,7 +12,8 @@ from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster
 from tests.metrics.test_metrics import http_get
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import make_cli_runner, wait_until
+from tests.support.processes import make_cli_runner
+from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
 VALUES = {"node.dram": "16MiB", "node.ssd": "0", "etcd.lease": "2s"}
@@ -91,7 +92,7 @@ def test_etcd_outage_shows_in_status_readiness_and_metrics(capfd):
         cluster.wait_ready()
         with cluster.partition("directory", "etcd1"):
             cache.submit_put(make_cache_key(1), [BLOCK])
-            cluster.wait_until(lambda: "not ready: cannot reach" in http_get(f"{url}/readyz")[1])
+            wait_until(lambda: "not ready: cannot reach" in http_get(f"{url}/readyz")[1])
             assert (
                 "knows no leader: cannot reach /pinfold/0 in etcd"
                 in cli("--timeout=300ms", "status", code=4).err
@@ -117,10 +118,10 @@ def test_idle_directories_refuse_a_bumped_snapshot_until_restore(tmp_path, capfd
             server.restore_snapshot(
                 tmp_path / "snapshot", "--bump-revision=1000000", "--mark-compacted"
             )
-            cluster.wait_until(lambda: len(cluster.ended()) == directories, 15_000)
+            wait_until(lambda: len(cluster.ended()) == directories, wait_s=15)
             assert {member.exit_code for member in cluster.ended()} == {5}
             with pytest.raises(ClusterError, match="pinfold restore"):
                 cluster.restart("directory")
             make_cli_runner(capfd, ("--config", str(cluster.config_file)))("restore")
             cluster.restart("directory")
-            cluster.wait_until(lambda: cluster.status().groups == 1)
+            wait_until(lambda: cluster.status().groups == 1)

@@ -38,7 +38,7 @@ from pinfold.settings.keys import make_key, read_key
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing import ChaosCluster
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
 VALUES = {"node.dram": "64MiB", "node.ssd": "0", "etcd.lease": "2s"}
@@ -72,9 +72,9 @@ def test_directory_elected_while_isolated_resigns():
         log = cluster.member(standby).log_file
         with cluster.partition(standby, ["n1", "writer", "reader", "client"]):
             cluster.pause(leader)
-            cluster.wait_until(lambda: "term started" in log.read_text())
+            wait_until(lambda: "term started" in log.read_text())
             cluster.resume(leader)
-            cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
+            wait_until(lambda: "no node or client reaches" in log.read_text())
             workload.await_next_put()
             assert cluster.leader() == leader
 
@@ -106,11 +106,9 @@ def test_leader_yields_to_a_standby_that_reaches_more_nodes():
         leader = cluster.leader()
         address = cluster.member(leader).endpoint.partition("#")[0].removeprefix("tcp://")
         with cluster.partition(leader, "n2", one_way=True):
-            cluster.wait_until(
-                lambda: "reaches more" in cluster.member(leader).log_file.read_text()
-            )
+            wait_until(lambda: "reaches more" in cluster.member(leader).log_file.read_text())
             expected = [f"node n2 <-> directory {address}"]
-            cluster.wait_until(lambda: list_broken_links(read_counters(cluster)) == expected)
+            wait_until(lambda: list_broken_links(read_counters(cluster)) == expected)
             assert cluster.leader() != leader
             cluster.wait_ready()
             cache = cluster.connect(timeout_ms=30_000)
@@ -124,7 +122,7 @@ def test_isolated_directory_without_live_nodes_resigns():
         ClusterOptions(("n1",), values=values, directories=2, etcd_members=1)
     ) as cluster:
         cluster.pause("n1")
-        cluster.wait_until(lambda: not cluster.status().nodes[0].alive)
+        wait_until(lambda: not cluster.status().nodes[0].alive)
         await_standby(cluster)
         leader = cluster.leader()
         [standby] = set(cluster.directories) - {leader}
@@ -132,10 +130,10 @@ def test_isolated_directory_without_live_nodes_resigns():
         terms = log.read_text().count("term started")
         with cluster.partition(standby, ["n1", "client"]):
             cluster.terminate(leader)
-            cluster.wait_until(lambda: log.read_text().count("term started") > terms)
+            wait_until(lambda: log.read_text().count("term started") > terms)
             cluster.resume("n1")
             cluster.restart(leader)
-            cluster.wait_until(lambda: read_counters(cluster))
+            wait_until(lambda: read_counters(cluster))
             cluster.connect(timeout_ms=30_000).put_cache(make_cache_key(1), [BLOCK])
 
 
@@ -149,7 +147,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
         run_cluster_command(cluster, "limits", "batch", "--write", "1MiB/s")
         early = make_key(cluster.keys_folder, "admin", "early")
         with BackgroundLoad(cluster) as workload:
-            cluster.wait_until(lambda: is_access_key_accepted(cluster, early))
+            wait_until(lambda: is_access_key_accepted(cluster, early))
             time_failover(cluster, workload, "pause")
             assert "write 1MiB/s" in run_cluster_command(cluster, "limits")
             # Revoke the key as if from another host, so that the directories' local allowlist file
@@ -163,7 +161,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
                 "--",
                 read_key(early).pair.public,
             )
-            cluster.wait_until(lambda: not is_access_key_accepted(cluster, early))
+            wait_until(lambda: not is_access_key_accepted(cluster, early))
 
             await_standby(cluster)
             # Cut the leader off from the nodes and clients, but not from etcd.
@@ -173,7 +171,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
             log = cluster.member(cluster.leader()).log_file
             before = log.read_text().count("standing by")
             cluster.kill("etcd1")
-            cluster.wait_until(lambda: log.read_text().count("standing by") > before, 60_000)
+            wait_until(lambda: log.read_text().count("standing by") > before, wait_s=60)
             cluster.heal()
             workload.await_next_put()
         assert {name: count for name, count in workload.count_violations().items() if count} == {}
@@ -330,12 +328,12 @@ def test_writes_resume_after_recovery_from_full_etcd_quota(tmp_path):
                     pass
             with pytest.raises(CallFailed, match="etcd has reached its quota"):
                 cache.put_cache(make_cache_key(2), [BLOCK])
-            cluster.wait_until(lambda: "near its quota" in run_cluster_command(cluster, "status"))
+            wait_until(lambda: "near its quota" in run_cluster_command(cluster, "status"))
             private_server.run_etcdctl(
                 "compact", "--physical", str(filler.read_prefix_snapshot(b"none").revision)
             )
             private_server.run_etcdctl("defrag")
             private_server.run_etcdctl("alarm", "disarm")
-            cluster.wait_until(lambda: not cluster.status().trouble)
+            wait_until(lambda: not cluster.status().trouble)
             cache.put_cache(make_cache_key(2), [BLOCK])
             assert cache.describe(make_cache_key(1)).holds

@@ -8,7 +8,6 @@ import os
 import shutil
 import socket
 import subprocess
-import time
 from contextlib import closing, suppress
 from pathlib import Path
 from select import select
@@ -26,7 +25,8 @@ from pinfold.processes.probe import find_free_port
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.backends.etcd.test_store_etcd import commit_record, open_store_and_claim_term
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
-from tests.support.processes import PINFOLD, suspend, wait_until
+from tests.support.processes import PINFOLD, suspend
+from tests.support.waiting import spend_time, wait_until
 
 pytestmark = NEEDS_ETCD
 
@@ -223,7 +223,7 @@ def test_history_is_compacted_although_every_term_is_shorter(tmp_path):
                     view = etcd.read_prefix_snapshot(b"c/")
                     terms.add(view.get_int(b"c/term"))
                     etcd.run_transaction([], [etcd.make_put(b"c/leader", b"200 x rival")])
-                    time.sleep(0.8)
+                    spend_time(0.8)
                     return etcd_compaction.is_compacted(etcd, first)
 
                 wait_until(end_term_and_check, "the history is compacted")

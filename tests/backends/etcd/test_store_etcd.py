@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.growing_records import GrowingHarness, move_group_with_a_new_directory
 from tests.support.processes import suspend
+from tests.support.waiting import Stopwatch, spend_time, wait_until
 
 pytestmark = NEEDS_ETCD
 
@@ -152,7 +152,7 @@ class TestEtcdStore(StoreConformance):
                 [sys.executable, "-c", WRITER_SCRIPT, *self.server.urls], stdout=subprocess.PIPE
             ) as writer:
                 done = [writer.stdout.readline() for _ in range(3)]
-                time.sleep(0.003 * kill)
+                spend_time(0.003 * kill)
                 writer.kill()
                 done += writer.stdout.readlines()
             with open_store_and_claim_term(self.server.client("killed")) as store:
@@ -251,14 +251,15 @@ def test_etcd_history_is_compacted_by_age(tmp_path):
         EtcdServer(tmp_path) as private_server,
         open_store_and_claim_term(private_server.client(), history_s=0.5) as store,
     ):
-        started = time.monotonic()
+        stopwatch = Stopwatch()
         revision = store.etcd.read_prefix_snapshot(b"c/").revision
         commit_record(store, 1, 1)
         with suppress(base.ScanInterrupted):
-            while store.etcd.read_prefix_snapshot(b"c/", revision=revision):
-                assert time.monotonic() < started + 30, "never compacted"
-                time.sleep(0.05)
-        assert time.monotonic() - started >= 0.5
+            wait_until(
+                lambda: not store.etcd.read_prefix_snapshot(b"c/", revision=revision),
+                "the revision is compacted",
+            )
+        assert stopwatch.elapsed_s >= 0.5
 
 
 def test_unresponsive_etcd_member_is_bypassed(etcd_server):

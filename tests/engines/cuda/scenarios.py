@@ -20,7 +20,7 @@ from tests.engines.cuda.simulated_device import SimulatedDevice
 from tests.engines.forked import make_prompt
 from tests.engines.patches import use_adapters_of
 from tests.support.embed_hosts import start_threads
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 registry._run_in_subprocess = lambda inspect: inspect()  # saves importing vLLM for each model
 RUNTIME = ctypes.CDLL("libcudart.so.13")

@@ -18,7 +18,7 @@ from tests.engines.test_lmcache_engine import (
     LMCacheServer,
     read_vllm_command_from_docs,
 )
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 ALL = 512
 """The tokens in a prompt's complete chunks, with every adapter."""

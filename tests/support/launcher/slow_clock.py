@@ -1,20 +1,21 @@
 """A monotonic clock on which pinfold's timeouts outlast the stalls of a busy host."""
 
-import time
-
 from pinfold.system import clock
-
-SLOWDOWN = 5
-"""The real seconds in one second of the slow clock."""
+from tests.support.launcher.startup.sitecustomize import SLOWDOWN as SLOWDOWN
+from tests.support.launcher.startup.sitecustomize import make_slow_source, read_real_ns
 
 
 def start():
     """Slow this process's clock from now on."""
-    origin_ns = clock.monotonic_ns()
-    started_ns = time.monotonic_ns()
-    clock.set_monotonic_source(lambda: origin_ns + (time.monotonic_ns() - started_ns) // SLOWDOWN)
+    skip(0)
+
+
+def skip(seconds):
+    """Move this process's slow clock forward, instead of waiting for a timeout."""
+    clock.set_monotonic_source(make_slow_source(clock.monotonic_ns() + int(seconds * 1e9)))
 
 
 def stop():
-    """Return to the real clock, which is a jump forward."""
-    clock.set_monotonic_source(time.monotonic_ns)
+    """Return to the real rate, and catch up with the real clock if that is ahead."""
+    lead_ns = max(0, clock.monotonic_ns() - read_real_ns())
+    clock.set_monotonic_source(lambda: read_real_ns() + lead_ns)

@@ -21,7 +21,8 @@ from tests.support.directory_harness import (
     make_inventory_entry,
     make_spec,
 )
-from tests.support.processes import make_small_cluster, wait_until
+from tests.support.processes import make_small_cluster
+from tests.support.waiting import wait_until
 
 
 def make_tenant_spec(tenant: str, name: str, blocks: int = 1) -> commands.Spec:
