@@ -1,6 +1,5 @@
 """Shared test configuration: Hypothesis profiles, command-line options, suites and fixtures."""
 
-import gc
 import os
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
@@ -13,6 +12,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 from pinfold.processes import probe
 from pinfold.verify.mutants import MUTANTS, planted
 from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
+from tests.support.launcher.own_process import OwnProcessPlugin
 from tests.support.launcher.plugin import LauncherPlugin
 from tests.support.server_warnings import ServerWarnings
 
@@ -74,10 +74,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(ServerWarnings(), "server_warnings")
     config.pluginmanager.register(LauncherPlugin(stalls=config.getoption("--stall")), "launcher")
-    if worker := getattr(config, "workerinput", None):
+    config.pluginmanager.register(OwnProcessPlugin(), "own_process")
+    # A test's own process inherits these variables from its worker.
+    if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         # Otherwise another worker may take the port of a server that is restarting.
-        number = int(worker["workerid"].removeprefix("gw"))
-        own_ports = probe.list_candidate_ports()[number :: worker["workercount"]]
+        number = int(worker.removeprefix("gw"))
+        worker_count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        own_ports = probe.list_candidate_ports()[number::worker_count]
         probe.list_candidate_ports = lambda: own_ports
 
 
@@ -148,17 +151,6 @@ def injected_mutant_fixture(request: pytest.FixtureRequest) -> Iterator[str]:
         pytest.fail(f"there is no mutant {name!r}", pytrace=False)
     with planted(name) if name else nullcontext():
         yield name
-
-
-@pytest.fixture
-def only_own_garbage() -> Iterator[None]:
-    """Hide the objects of earlier tests from the cycle collector.
-
-    Collecting them first is not enough, because a finalizer or a thread may release more later.
-    """
-    gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture(name="traces")

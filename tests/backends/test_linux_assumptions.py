@@ -4,13 +4,15 @@ import errno
 import os
 from contextlib import closing
 
+import pytest
+
 from pinfold.backends.tiers import files, slab
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
 from tests.backends.test_slab import make_sample_copy_in_dram, map_slab, read_from_slab
-from tests.support.mappings import list_mappings
+from tests.support.measuring import list_mappings
 
 
 def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
@@ -28,6 +30,7 @@ def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
     assert not emulated
 
 
+@pytest.mark.own_process
 def test_slab_is_left_out_of_core_dumps():
     with closing(DramTier(4)) as tier:
         reader = map_slab(tier)

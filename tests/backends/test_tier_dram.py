@@ -6,7 +6,6 @@ import sys
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 from threading import Event
 from typing import Any
 
@@ -31,6 +30,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier, manifest_hash
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
+from tests.support.measuring import list_mappings
 
 
 class TestDramTier(TierConformance):
@@ -92,15 +92,16 @@ def test_copy_that_does_not_fit_its_dram_slots_is_refused(sample: Sample, messag
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.own_process
 def test_forked_child_does_not_map_the_slab() -> None:
     tier = DramTier(4)
     tier._prefault_thread.join()  # this thread also holds a reference to the slab's memory
     inode = os.fstat(tier.shared_fd).st_ino
     child = os.fork()
     if child == 0:
-        os._exit(f" {inode} " in Path("/proc/self/maps").read_text())
+        os._exit(bool(list_mappings(inode)))
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    assert f" {inode} " in Path("/proc/self/maps").read_text()
+    assert list_mappings(inode)
     tier.close()
 
 

@@ -127,6 +127,7 @@ def test_cancelled_read_waits_for_writes_to_its_buffer(
     asyncio.run(run_scenario())
 
 
+@pytest.mark.own_process
 def test_error_of_a_cancelled_task_is_not_logged() -> None:
     reading = threading.Event()
     proceed = threading.Event()

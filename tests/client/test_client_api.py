@@ -27,6 +27,7 @@ from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
+from tests.support.measuring import list_running_threads
 from tests.support.processes import suspend
 from tests.support.waiting import WAIT_S, Stopwatch, assert_is_prompt, spend_time, wait_until
 
@@ -52,7 +53,7 @@ def connection_harness_fixture() -> Iterator[ConnectionHarness]:
 
 
 def list_client_threads() -> set[threading.Thread]:
-    return {thread for thread in threading.enumerate() if thread.name == "pinfold-client"}
+    return {thread for thread in list_running_threads() if thread.name == "pinfold-client"}
 
 
 def test_get_returns_the_bytes_that_were_put(harness: ConnectionHarness) -> None:
@@ -351,6 +352,7 @@ def test_with_block_closes_the_connection(harness: ConnectionHarness) -> None:
     assert harness.wire.closed
 
 
+@pytest.mark.own_process
 def test_garbage_collected_connection_stops_its_thread() -> None:
     before = list_client_threads()
     harness = ConnectionHarness()
@@ -393,6 +395,7 @@ def test_forked_child_can_close_but_not_use_a_connection(harness: ConnectionHarn
     assert harness.cache.get_cache(KEY).data
 
 
+@pytest.mark.own_process
 def test_transport_creation_error_is_raised_by_connect() -> None:
     def fail_to_make_wire(identity: str) -> Any:
         raise WorldError(f"no wire for {identity[:7]}")

@@ -22,7 +22,7 @@ from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.zmq import ClientWire
-from tests.support.mappings import list_mappings
+from tests.support.measuring import list_mappings
 from tests.support.processes import LONG_LEASE
 from tests.support.waiting import wait_until
 
@@ -235,6 +235,7 @@ def list_mapped_node_memory() -> set[tuple[int, int]]:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.own_process
 def test_close_unmaps_node_memory(endpoints: str) -> None:
     """A forked child does not inherit the mapping either.
 

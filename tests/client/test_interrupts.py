@@ -6,7 +6,6 @@ built-in call returns. Each such place in the source is tried once.
 
 import os
 import sys
-import threading
 from contextlib import ExitStack, suppress
 from itertools import count
 
@@ -14,8 +13,8 @@ import pytest
 
 import pinfold
 from pinfold.loops.client.future import CallFuture
+from tests.support.measuring import list_running_threads
 from tests.support.processes import make_default_cluster
-from tests.support.threads import list_running_threads
 from tests.support.waiting import wait_until
 
 # Python drops an interrupt that arrives in a finalizer.
@@ -129,8 +128,9 @@ def test_call_can_be_abandoned_again_while_the_loop_cancels_it(cache):
     assert future.cancelled()
 
 
+@pytest.mark.own_process
 def test_interrupted_opening_frees_the_folder(tmp_path):
-    before = set(threading.enumerate())
+    before = list_running_threads()
     caches = []
 
     def open_cache():

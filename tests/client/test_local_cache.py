@@ -8,7 +8,6 @@ import os
 import resource
 import subprocess
 import sys
-import tracemalloc
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
@@ -27,6 +26,7 @@ from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.commands import Unpin
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Tier
 from pinfold.transport.base import MisuseError
+from tests.support.measuring import trace_memory
 from tests.support.waiting import WAIT_S, wait_until
 
 MIB = 2**20
@@ -279,13 +279,12 @@ def test_memory_only_local_cache_needs_only_attrs(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.own_process
 def test_put_to_dram_is_not_copied_because_of_a_disk(tmp_path: Path) -> None:
     block = bytearray(8 << 20)
-    with pinfold.LocalCache(dram="256MiB", ssd="256MiB", path=tmp_path) as cache:
-        tracemalloc.start()
-        try:
-            cache.put_cache(make_key("a"), [block])
-            _, peak = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
-    assert peak < len(block) / 2
+    with (
+        pinfold.LocalCache(dram="256MiB", ssd="256MiB", path=tmp_path) as cache,
+        trace_memory() as traced,
+    ):
+        cache.put_cache(make_key("a"), [block])
+    assert traced.peak_bytes < len(block) / 2

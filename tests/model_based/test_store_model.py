@@ -8,7 +8,6 @@ keeps references to them.
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path
@@ -40,6 +39,7 @@ from pinfold.testing.records import (
 )
 from pinfold.testing.stores import StoreKit, describe_nested_types
 from pinfold.verify.simulator.config import Rng
+from tests.support.measuring import trace_memory
 
 STEPS = 120
 SUBCLASS_KEYS = (CopyId(1, 2, 3), Tier.SSD)
@@ -291,15 +291,12 @@ def test_lmdb_store_matches_dictionary_model(seed: int, tmp_path: Path) -> None:
     walk.store.close()
 
 
+@pytest.mark.own_process
 def test_store_scan_uses_bounded_memory() -> None:
     """A scan yields its first record without materializing the rest."""
     store = MemoryStoreKit().new()
     store.commit([("small", number, Small(number, "", bytes(10_000))) for number in range(400)])
-    tracemalloc.start()
-    try:
+    with trace_memory() as traced:
         scan = store.scan()
         next(scan)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 400 * 10_000 / 3
+    assert traced.peak_bytes < 400 * 10_000 / 3

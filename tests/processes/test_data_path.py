@@ -3,7 +3,6 @@
 import os
 import re
 import threading
-import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from pinfold.loops.streams.jobs import StreamJob
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
+from tests.support.measuring import trace_memory
 from tests.support.processes import LONG_LEASE, read_counters
 from tests.support.waiting import WAIT_S
 from tests.support.zmq_harness import poll_until
@@ -166,6 +166,7 @@ def test_unsent_puts_of_a_timed_out_batch_fail_without_effect(cluster):
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.own_process
 def test_load_into_strided_arrays_keeps_no_second_copy(cluster, monkeypatch, is_shared):
     chain = [make_key(f"strided/{at}") for at in range(24)]
     pool = numpy.zeros((2, 24, MIB), numpy.uint8)
@@ -173,12 +174,8 @@ def test_load_into_strided_arrays_keeps_no_second_copy(cluster, monkeypatch, is_
         cache.store_chain(chain, [[bytes([at]) * (2 * MIB)] for at in range(24)])
         if not is_shared:
             monkeypatch.setattr(type(cache._loop), "shared_memory", {})
-        tracemalloc.start()
-        try:
+        with trace_memory() as traced:
             loaded = cache.load_prefix(chain, [pool[:, at] for at in range(24)])
-            kept, _ = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
-    assert kept < 24 * MIB
+    assert traced.kept_bytes < 24 * MIB
     assert (pool == numpy.arange(24, dtype=numpy.uint8)[:, None]).all()
     assert [got.data == (bytes([at]) * (2 * MIB),) for at, got in enumerate(loaded)] == [True] * 24

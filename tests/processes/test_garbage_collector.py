@@ -5,8 +5,7 @@ cycles.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -18,29 +17,11 @@ from pinfold.processes.serving import run_server
 from pinfold.transport.zmq import ClientWire, ServerWire
 from pinfold.verify.simulator.process import SimProcess
 from pinfold.verify.simulator.run import PROFILES, Run, build_action_table_for_profile
+from tests.support.measuring import capture_reference_cycles
 from tests.support.simulated_runs import generate_steps, run_steps
 from tests.support.zmq_harness import make_guard_released_response, make_node_stat_request
 
-pytestmark = pytest.mark.usefixtures("only_own_garbage")
-
-
-@contextmanager
-def capture_reference_cycles() -> Iterator[list[Any]]:
-    """Yield a list that is filled, on exit, with the objects that only the collector could free."""
-    found: list[Any] = []
-    gc.collect()
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield found
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        found += gc.garbage
-    finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
-        if was_enabled:
-            gc.enable()
+pytestmark = pytest.mark.own_process
 
 
 def exclude_objects_reachable_from_roots(objects: list[Any], roots: tuple[type, ...]) -> list[Any]:
@@ -98,10 +79,4 @@ def test_transport_creates_no_reference_cycles() -> None:
 
 
 def test_server_runs_with_garbage_collection_disabled() -> None:
-    was_enabled = gc.isenabled()
-    try:
-        assert run_server(make_log("test"), lambda: int(gc.isenabled())) == 0
-    finally:
-        gc.unfreeze()
-        if was_enabled:
-            gc.enable()
+    assert run_server(make_log("test"), lambda: int(gc.isenabled())) == 0

@@ -6,7 +6,6 @@ import io
 import os
 import resource
 import signal
-import threading
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -34,8 +33,8 @@ from pinfold.processes.serving import ProcessHost, raise_open_file_limit
 from pinfold.settings.sources import load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
+from tests.support.measuring import list_running_threads
 from tests.support.node_harness import NodeHarness
-from tests.support.threads import list_running_threads
 from tests.support.waiting import wait_until
 
 put_sample = TierConformance.put
@@ -367,6 +366,7 @@ def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: in
     assert wire.sent[-1].last
 
 
+@pytest.mark.own_process
 def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     create = ThreadedExecutor.__init__
 
@@ -386,7 +386,7 @@ def test_stopped_node_leaves_no_io_threads(tmp_path: Path, monkeypatch: pytest.M
     }
     if not garbage.gc.is_alive():
         garbage.gc.start()  # pyzmq's thread lasts as long as the process
-    before = set(threading.enumerate())
+    before = list_running_threads()
     assert (
         NodeProcess(load(flags).settings, make_log("node", level="error"), parent_fd=reader).run()
         == 0

@@ -3,7 +3,6 @@
 import asyncio
 import os
 import sys
-import tracemalloc
 from concurrent.futures import wait
 from itertools import count
 
@@ -22,6 +21,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import BUFFER_POOL, buffer_address
+from tests.support.measuring import trace_memory
 from tests.support.slabs import flip_bit_in_memory, read_slab
 from tests.support.waiting import wait_until
 
@@ -112,6 +112,7 @@ def test_every_call_fills_the_buffer_and_hashes_it_once(cluster, cache, hashed, 
 
 
 @pytest.mark.parametrize(("is_strided", "limit"), [(False, MIB), (True, 64 * MIB)])
+@pytest.mark.own_process
 def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit):
     chain = [make_key() for _ in range(16)]
     block = os.urandom(8 * MIB)
@@ -122,13 +123,9 @@ def test_memory_of_a_load_does_not_grow_with_the_prompt(cache, is_strided, limit
         buffers = [bytearray(len(block)) for _ in chain]
     cache.store_chain(chain, [[block]] * len(chain))
     BUFFER_POOL.__init__(BUFFER_POOL._bytes_max)  # spare buffers would hide an allocation
-    tracemalloc.start()
-    try:
+    with trace_memory() as traced:
         assert len(cache.load_prefix(chain, buffers)) == len(chain)
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert peak < limit
+    assert traced.peak_bytes < limit
     assert all(np.asarray(buffer).tobytes() == block for buffer in buffers)
 
 

@@ -38,6 +38,7 @@ from pinfold.transport.codec import (
     split_batch,
 )
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
+from tests.support.measuring import count_allocated_blocks
 from tests.support.strategies import make_strategy_for_type
 from tests.support.waiting import spend_time, wait_until
 
@@ -306,8 +307,9 @@ def test_inconsistent_transport_limits_are_refused() -> None:
             Limits(**{name: value})
 
 
+@pytest.mark.own_process
 def test_huge_declared_array_allocates_no_memory() -> None:
-    before = sys.getallocatedblocks()
+    before = count_allocated_blocks()
     for size in (0xFFFF, 0xFFFFFFFF):
         with pytest.raises(BadBytes):
             decode_message(
@@ -317,7 +319,7 @@ def test_huge_declared_array_allocates_no_memory() -> None:
                     )
                 ]
             )
-    assert sys.getallocatedblocks() - before < 1_000
+    assert count_allocated_blocks() - before < 1_000
 
 
 @given(st.lists(st.binary(max_size=200), max_size=4))
@@ -400,6 +402,7 @@ def test_copy_blocks_out_of_bounds_writes_nothing(target: Any, offset: int) -> N
     assert bytes(target) == before
 
 
+@pytest.mark.own_process
 def test_copy_blocks_releases_the_gil() -> None:
     block = bytearray(64 * MIB)
     target = bytearray(64 * MIB)

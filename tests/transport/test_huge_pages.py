@@ -7,7 +7,6 @@ import re
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -16,7 +15,7 @@ from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import buffer_address
 from pinfold.transport.direct import Pipe
 from pinfold.transport.huge_pages import HUGE_PAGE_BYTES, map_huge_pages
-from tests.support.mappings import list_mappings
+from tests.support.measuring import list_mappings, read_smaps
 
 SIZE = 4 * MIB + 12_345
 MADV_COLLAPSE = 25
@@ -44,9 +43,10 @@ def has_huge_pages():
 
 def read_mapped_bytes(view, field):
     pattern = rf"(?ms)^{buffer_address(view):x}-.*?^{field}: *(\d+) kB"
-    return KIB * int(re.search(pattern, Path("/proc/self/smaps").read_text())[1])
+    return KIB * int(re.search(pattern, read_smaps())[1])
 
 
+@pytest.mark.own_process
 def test_second_mapping_of_a_window_has_its_huge_pages(memfd, has_huge_pages):
     window = map_huge_pages(memfd, SIZE, is_writable=True, allocates=True)
     window[:] = content = os.urandom(SIZE)
@@ -57,6 +57,7 @@ def test_second_mapping_of_a_window_has_its_huge_pages(memfd, has_huge_pages):
 
 
 @pytest.mark.parametrize("size", [1, SIZE])
+@pytest.mark.own_process
 def test_mapping_is_read_only_and_ends_with_its_last_view(memfd, size):
     inode = os.fstat(memfd).st_ino
     view = map_huge_pages(memfd, size)[size - 1 :]
@@ -71,12 +72,14 @@ def test_refused_mapping_raises(memfd):
         map_huge_pages(file.fileno(), SIZE, is_writable=True)
 
 
+@pytest.mark.own_process
 def test_shared_buffer_has_huge_pages(has_huge_pages):
     buffer = pinfold.shared_buffer(SIZE)
     assert bytes(buffer) == bytes(SIZE)
     assert read_mapped_bytes(buffer, "ShmemPmdMapped") == 4 * MIB
 
 
+@pytest.mark.own_process
 def test_very_large_shared_buffer_takes_no_memory_until_it_is_used():
     assert read_mapped_bytes(pinfold.shared_buffer(1_025 * MIB), "Rss") == 0
 

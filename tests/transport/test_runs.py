@@ -13,7 +13,7 @@ from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
 from pinfold.transport.released.runs import allocate_new_buffer_per_block
 from pinfold.transport.zmq import ServerWire
-from tests.support.mappings import list_mappings
+from tests.support.measuring import list_mappings
 from tests.support.zmq_harness import (
     COPY,
     client_fixture,  # noqa: F401
@@ -98,6 +98,7 @@ def test_receiver_without_buffers_applies_backpressure_without_loss(server, clie
 
 
 @same_host
+@pytest.mark.own_process
 def test_blocks_in_shared_memory_bypass_the_socket_and_are_unmapped(
     shared_memory_server, client, region
 ):

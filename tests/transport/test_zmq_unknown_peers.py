@@ -25,6 +25,7 @@ from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.launcher import slow_clock
+from tests.support.measuring import read_resident_bytes
 from tests.support.waiting import WAIT_S, Stopwatch
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
@@ -99,6 +100,7 @@ def test_poll_is_time_bounded_despite_backlog(
     assert 1 <= len(server.poll(60_000)) <= 1 + LONG_TIMEOUTS.turn_ms // 10
 
 
+@pytest.mark.own_process
 def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -> None:
     limits = attrs.evolve(
         LONG_TIMEOUTS,
@@ -146,12 +148,6 @@ def test_total_outbox_limit_drops_the_largest_outbox(wires: Callable[..., Any]) 
             client.send(target, make_blocks(0, bytes(MIB)))
         assert client._queued_total.bytes < 2 * MIB
         assert [event.peer for event in client.unreachable()] == [large]
-
-
-def read_resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * os.sysconf(
-        "SC_PAGE_SIZE"
-    )
 
 
 def test_connection_without_handshake_is_closed(server: ServerWire, client: ClientWire) -> None:

@@ -25,6 +25,7 @@ from pinfold.processes.probe import find_free_port
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.backends.etcd.test_store_etcd import commit_record, open_store_and_claim_term
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.measuring import count_descriptors
 from tests.support.processes import PINFOLD, suspend
 from tests.support.waiting import spend_time, wait_until
 
@@ -103,6 +104,7 @@ def test_one_address_leaves_a_member_that_stops_responding(tmp_path, etcd_server
             assert etcd.call_with_retry("Status", 0.1).size
 
 
+@pytest.mark.own_process
 def test_replaced_channels_are_closed(etcd_server):
     etcd = etcd_server.client()
 
@@ -110,7 +112,7 @@ def test_replaced_channels_are_closed(etcd_server):
         etcd.read_prefix_snapshot(b"c/")
         etcd._channels[0].tls = None
         etcd._reconnect_if_needed(0)
-        return len(os.listdir("/proc/self/fd"))
+        return count_descriptors()
 
     gc.disable()  # as in a directory
     try:

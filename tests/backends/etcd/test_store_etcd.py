@@ -1,6 +1,5 @@
 """Tests of the etcd store on a real server: the conformance suite and remote-only failures."""
 
-import gc
 import os
 import socket
 import subprocess
@@ -23,6 +22,7 @@ from pinfold.testing import StoreConformance
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.growing_records import GrowingHarness, move_group_with_a_new_directory
+from tests.support.measuring import capture_reference_cycles
 from tests.support.processes import suspend
 from tests.support.waiting import Stopwatch, spend_time, wait_until
 
@@ -280,7 +280,7 @@ def test_corrupt_etcd_journal_is_refused(etcd_server):
             store.load()
 
 
-@pytest.mark.usefixtures("only_own_garbage")
+@pytest.mark.own_process
 def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
     with (
         EtcdServer(tmp_path, quota=600_000) as private_server,
@@ -294,16 +294,11 @@ def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
         assert isinstance(store.failure, base.StoreFull)
         assert "etcdctl alarm disarm" in str(store.failure)
         assert list(store.load()["small"]) == list(range(done))
-        gc.collect()
         # A directory runs with the garbage collector off. A reference cycle through a traceback
         # would keep a whole term's state alive.
-        gc.disable()
-        try:
-            with suppress(base.StoreFull):
-                store.fence(2)
-            assert gc.collect() == 0
-        finally:
-            gc.enable()
+        with capture_reference_cycles() as found, suppress(base.StoreFull):
+            store.fence(2)
+        assert found == []
 
 
 def test_restored_etcd_snapshot_is_refused(tmp_path):
