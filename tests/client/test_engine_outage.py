@@ -49,6 +49,7 @@ def cluster_fixture():
         yield cluster
 
 
+@pytest.mark.processes
 def test_loaded_prompts_hit_while_the_directory_is_frozen(cluster):
     admin = cluster.connect()
     kept = make_prompt("kept")

@@ -39,6 +39,7 @@ OLD = [make_chain(f"old{n}", 16) for n in range(72)]
 RECENT = [make_chain(f"system{n % 2}", 2) + make_chain(f"talk{n}", 6) for n in range(4)]
 
 
+@pytest.mark.processes
 def test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks():
     values = {"node.dram": "2MiB", "node.ssd": "32MiB", "node.group": "128KiB"}
     options = ClusterOptions(nodes=("n1", "n2"), stores=(), values=values)

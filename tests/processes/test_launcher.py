@@ -3,17 +3,19 @@
 import json
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
 import pytest
 
 import pinfold
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.system import clock
 from pinfold.testing import ChaosCluster
 from tests.support.launcher import constants, stalls
 from tests.support.launcher.slow_clock import SLOWDOWN
-from tests.support.processes import PINFOLD, make_small_cluster, suspend
+from tests.support.processes import FAST, PINFOLD, suspend
 from tests.support.waiting import wait_until
 
 KEY = pinfold.Key("t", "m", "1", pinfold.Layout(), "chunk", 1)
@@ -23,9 +25,7 @@ def is_suspended(process):
     return "State:\tT" in Path(f"/proc/{process.pid}/status").read_text()
 
 
-@pytest.mark.processes
 def test_only_the_monotonic_clock_is_slow():
-    subprocess.check_output([PINFOLD, "--version"])
     real_s = time.monotonic()
     wall_s = clock.wall_time()
     slow_s = clock.monotonic()
@@ -34,9 +34,11 @@ def test_only_the_monotonic_clock_is_slow():
 
 
 @pytest.mark.processes
-def test_servers_run_on_the_slow_clock():
+@pytest.mark.parametrize("kind", [LocalCluster, ChaosCluster])
+def test_servers_run_on_the_slow_clock(kind):
     ttl_ms = 400
-    with make_small_cluster("n1") as cluster, pinfold.connect(cluster.endpoint) as cache:
+    options = ClusterOptions(("n1",), values=FAST)
+    with kind(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
         started_s = time.monotonic()
         cache.put_cache(KEY, [b"x"], ttl_ms=ttl_ms)
         wait_until(lambda: not cache.list_groups().groups, "the chunk expires")
@@ -68,9 +70,18 @@ def test_start_needs_the_marker():
         subprocess.call([PINFOLD, "--version"])
 
 
-def test_chaos_kit_needs_real_time():
-    with pytest.raises(pytest.fail.Exception, match="needs real time"):
-        ChaosCluster()
+SCRIPT = """
+import time
+from pinfold.system.clock import monotonic
+real_s = time.monotonic()
+slow_s = monotonic()
+time.sleep(0.05)
+print((monotonic() - slow_s) / (time.monotonic() - real_s))
+"""
+
+
+def test_script_runs_on_the_slow_clock():
+    assert 0 < float(subprocess.check_output([sys.executable, "-c", SCRIPT])) <= 1 / SLOWDOWN
 
 
 def test_stall_ends_unless_the_test_has_paused_the_process(monkeypatch):

@@ -13,6 +13,7 @@ from pinfold.transport.zmq import ClientWire
 from tests.support.processes import LONG_LEASE, read_counters
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.processes
 VALUES = {
     "node.dram": "256MiB",
     "node.ssd": "1GiB",

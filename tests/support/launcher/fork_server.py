@@ -25,6 +25,7 @@ PRELOADED = (
     "pinfold.metrics.endpoint",
     "pinfold.processes.directory",
     "pinfold.processes.node",
+    "pinfold.testing.chaos.agent",
     "pinfold.transport.zmq",
 )
 SOURCE_TREE = str(Path(pinfold.__file__).resolve().parents[1])

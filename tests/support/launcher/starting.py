@@ -1,11 +1,14 @@
 """Turns each start of the `pinfold` command through `subprocess` into a fork on the slow clock.
 
+Any other Python program starts as usual, but also on the slow clock.
+
 As a program, this is the fork server. Its children do the same for their own, as in `pinfold up`.
 """
 
 import inspect
 import json
 import os
+import runpy
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -18,6 +21,7 @@ from tests.support.launcher.stalls import Staller
 
 MODULE = "tests.support.launcher.starting"
 EXECUTE_CHILD = subprocess.Popen._execute_child
+STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
 HASH_SEED = "PYTHONHASHSEED"
 PIPE_ENDS = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 STANDARD_STREAMS = {0: "p2cread", 1: "c2pwrite", 2: "errwrite"}
@@ -47,6 +51,22 @@ def list_import_folders(environment):
     return [each for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
 
 
+def is_chaos_agent(folder):
+    return "/run/chaos/" in folder
+
+
+def can_fork(options):
+    """A fork keeps its parent's hash seed and session, and has none of the test's functions."""
+    has_same_seed = options["env"].get(HASH_SEED) == os.environ.get(HASH_SEED)
+    return has_same_seed and not options["preexec_fn"] and not options["start_new_session"]
+
+
+def add_startup_folder(environment):
+    # It comes last, because a chaos agent runs the `sitecustomize` that it hides.
+    folders = dict.fromkeys([*list_import_folders(environment), STARTUP_FOLDER])
+    environment["PYTHONPATH"] = os.pathsep.join(folders)
+
+
 def slow_down_timeouts(process):
     """Count the timeout of a wait for `process` on the clock on which it runs."""
     wait = process.wait
@@ -60,19 +80,15 @@ def slow_down_timeouts(process):
 
 
 class Launcher(ExitStack):
-    """Takes over the starts while `should_launch()` is true."""
+    """Takes over the starts while `is_slow()` is true, and calls `on_launch` before each fork."""
 
-    def __init__(self, should_launch, *, stalls):
+    def __init__(self, is_slow, on_launch=bool, *, stalls):
         super().__init__()
         self.staller = Staller() if stalls else None
-        self._should_launch = should_launch
+        self._is_slow = is_slow
+        self._on_launch = on_launch
         self._servers = {}
-        self._processes = []
         self.enter_context(patch.object(subprocess.Popen, "_execute_child", self._make_hook()))
-
-    def has_running_processes(self):
-        self._processes = [each for each in self._processes if each.returncode is None]
-        return bool(self._processes)
 
     def _make_hook(self):
         signature = inspect.signature(EXECUTE_CHILD)
@@ -80,20 +96,30 @@ class Launcher(ExitStack):
         def execute_child(process, *arguments):
             options = signature.bind(process, *arguments).arguments
             words = options["args"]
-            command = parse_command(words) if isinstance(words, list | tuple) else None
-            if command and self._should_launch():
+            if not (self._is_slow() and isinstance(words, list | tuple)):
+                EXECUTE_CHILD(**options)
+                return
+            options["env"] = dict(os.environ if options["env"] is None else options["env"])
+            command = parse_command(words)
+            if command and can_fork(options):
+                self._on_launch()
                 self._launch(process, command, options)
             else:
-                EXECUTE_CHILD(process, *arguments)
+                add_startup_folder(options["env"])
+                EXECUTE_CHILD(**options)
+            slow_down_timeouts(process)
 
         return execute_child
 
     def _get_server(self, environment):
-        """A `sitecustomize`, such as a mutant's, must run before the imports of a server."""
+        """A `sitecustomize`, such as a mutant's, must run before the imports of a server.
+
+        A chaos agent differs for each process, so it runs after the fork.
+        """
         hooks = tuple(
             folder
             for folder in list_import_folders(environment)
-            if Path(folder, "sitecustomize.py").exists()
+            if Path(folder, "sitecustomize.py").exists() and not is_chaos_agent(folder)
         )
         if hooks not in self._servers:
             self._servers[hooks] = fork_server.ForkServer(MODULE, hooks)
@@ -101,10 +127,7 @@ class Launcher(ExitStack):
         return self._servers[hooks]
 
     def _launch(self, process, command, options):
-        assert not options["preexec_fn"], "a forked process cannot run `preexec_fn`"
-        assert not options["start_new_session"], "a forked process cannot start a session"
-        environment = dict(os.environ if options["env"] is None else options["env"])
-        assert environment.get(HASH_SEED) == os.environ.get(HASH_SEED), "a fork keeps its hash seed"
+        environment = options["env"]
         descriptors = {each: each for each in options["pass_fds"]}
         for number, name in STANDARD_STREAMS.items():
             descriptors[number] = number if options[name] == -1 else options[name]
@@ -116,8 +139,6 @@ class Launcher(ExitStack):
         )
         process._child_created = True
         process._close_pipe_fds(*(options[name] for name in PIPE_ENDS))
-        slow_down_timeouts(process)
-        self._processes.append(process)
         if self.staller:
             self.staller.add(process)
 
@@ -129,6 +150,8 @@ def run_forked_command(job):
     if command.imports_from_folder:
         sys.path.insert(0, os.getcwd())
     slow_clock.start()
+    if agent := next(filter(is_chaos_agent, sys.path), None):
+        runpy.run_path(os.path.join(agent, "sitecustomize.py"))
     with Launcher(lambda: True, stalls=job["stalls"]) as launcher:
         if launcher.staller and "up" in command.arguments:
             launcher.enter_context(launcher.staller)
