@@ -84,10 +84,10 @@ SLOW := --slow
 test-extended: $(STAMP)
 	$(PYTEST) --suite=extended $(SLOW) $(PYTEST_FLAGS)
 
-## Run the tests with real processes while their servers stall, as on a busy host
+## Run the product's tests and those with real processes while they stall, as on a busy host
 # They mostly wait, so there are more workers than cores.
 test-stalled: $(STAMP)
-	$(PYTEST) --numprocesses 8 --stall --slow $(PYTEST_FLAGS)
+	$(PYTEST) --numprocesses 12 --stall --slow $(PYTEST_FLAGS)
 
 ## Format the code
 format: $(STAMP)

@@ -11,7 +11,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 
 from pinfold.processes import probe
 from pinfold.verify.mutants import MUTANTS, planted
-from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, is_listed_as_extended
+from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, find_suite, is_listed_as_extended
 from tests.support.launcher.own_process import OwnProcessPlugin
 from tests.support.launcher.plugin import LauncherPlugin
 from tests.support.server_warnings import ServerWarnings
@@ -62,7 +62,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--stall",
         action="store_true",
-        help="run only the tests with real processes, and suspend those at random",
+        help="suspend each test and its servers at random; leaves out tests/real_time.py",
     )
     group.addoption(
         "--suite",
@@ -98,15 +98,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("--suite"):
+    if config.getoption("--suite") or config.getoption("--stall"):
         items.sort(key=lambda item: not item.nodeid.startswith(FIRST_TESTS))
     suite = get_selected_suite(config)
     if suite is None:
         return
     by_suite: dict[str, list[pytest.Item]] = {name: [] for name in SUITES}
     for item in items:
-        is_extended = is_listed_as_extended(item.nodeid) or item.get_closest_marker("slow")
-        by_suite[EXTENDED if is_extended else PRODUCT].append(item)
+        by_suite[find_suite(item)].append(item)
     items[:] = by_suite.pop(suite)
     config.hook.pytest_deselected(items=by_suite.popitem()[1])
 

@@ -75,3 +75,9 @@ def is_listed_as_extended(test_id: str) -> bool:
     return any(is_within(test_id, entry) for entry in EXTENDED_TESTS) and not any(
         is_within(test_id, entry) for entry in PRODUCT_EXCEPTIONS
     )
+
+
+def find_suite(item) -> str:
+    """Return the suite of a collected test."""
+    is_extended = is_listed_as_extended(item.nodeid) or item.get_closest_marker("slow")
+    return EXTENDED if is_extended else PRODUCT

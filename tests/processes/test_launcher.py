@@ -1,6 +1,7 @@
 """The launcher gives tests real child processes on a slow clock, and can stall them."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.system import clock
 from pinfold.testing import ChaosCluster
 from tests.support.launcher import constants, stalls
+from tests.support.launcher.fork_server import TEST_TREE
 from tests.support.launcher.slow_clock import SLOWDOWN
 from tests.support.processes import FAST, PINFOLD, suspend
 from tests.support.waiting import wait_until
@@ -99,3 +101,25 @@ def test_stall_ends_unless_the_test_has_paused_the_process(monkeypatch):
             assert is_suspended(process)
         finally:
             process.send_signal(signal.SIGCONT)
+
+
+STALLED_TEST = """
+import signal
+from tests.support.waiting import wait_until
+
+def test_waits_for_its_resumption():
+    resumed = []
+    signal.signal(signal.SIGCONT, lambda *_: resumed.append(True))
+    wait_until(lambda: resumed)
+"""
+
+
+def test_stall_suspends_and_resumes_the_tests_process(tmp_path):
+    (tmp_path / "test_stalled.py").write_text(STALLED_TEST)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--stall"]
+    environment = os.environ | {"PYTHONPATH": TEST_TREE}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, process_group=0) as run:
+        # The kernel keeps the report of a resumption, but not that of a stop that has ended.
+        events = os.WSTOPPED | os.WCONTINUED | os.WEXITED | os.WNOWAIT
+        assert os.waitid(os.P_PID, run.pid, events).si_code in (os.CLD_STOPPED, os.CLD_CONTINUED)
+    assert run.returncode == 0

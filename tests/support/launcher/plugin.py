@@ -6,13 +6,20 @@ from contextlib import nullcontext
 import pytest
 
 from tests.real_time import find_reason_for_real_time
+from tests.suites import PRODUCT, find_suite
 from tests.support.launcher import slow_clock
 from tests.support.launcher.fork_server import TEST_TREE
+from tests.support.launcher.own_process import is_delegated
 from tests.support.launcher.starting import Launcher
 
 
-def uses_launcher(item):
-    return bool(item.get_closest_marker("processes")) and not find_reason_for_real_time(item.nodeid)
+def is_stalled(item):
+    """Without paths, `--stall` runs the product suite and the tests with real processes."""
+    if find_reason_for_real_time(item.nodeid):
+        return False
+    if item.config.getoption("file_or_dir") or item.get_closest_marker("processes"):
+        return True
+    return find_suite(item) == PRODUCT
 
 
 class LauncherPlugin:
@@ -27,6 +34,12 @@ class LauncherPlugin:
         if not self._item.get_closest_marker("processes"):
             pytest.fail("this test starts pinfold: mark it with `processes`")
 
+    def pytest_sessionstart(self, session):
+        if self._launcher.staller:
+            if hasattr(session.config, "workerinput"):
+                os.setpgid(0, 0)  # for the reason in `fork_server.fork_orphan`
+            self._launcher.enter_context(self._launcher.staller.include_own_process())
+
     def pytest_ignore_collect(self, collection_path):
         """Spare a stalled run the import of files that it would deselect."""
         if self._launcher.staller and collection_path.is_file():
@@ -36,8 +49,8 @@ class LauncherPlugin:
 
     def pytest_collection_modifyitems(self, config, items):
         if self._launcher.staller:
-            config.hook.pytest_deselected(items=[each for each in items if not uses_launcher(each)])
-            items[:] = filter(uses_launcher, items)
+            config.hook.pytest_deselected(items=[each for each in items if not is_stalled(each)])
+            items[:] = filter(is_stalled, items)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
@@ -48,8 +61,9 @@ class LauncherPlugin:
             slow_clock.stop()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self):
-        with self._launcher.staller or nullcontext():
+    def pytest_runtest_call(self, item):
+        staller = None if is_delegated(item) else self._launcher.staller
+        with staller or nullcontext():
             return (yield)
 
     def pytest_unconfigure(self):

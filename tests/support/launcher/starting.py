@@ -89,6 +89,8 @@ class Launcher(ExitStack):
         self._on_launch = on_launch
         self._servers = {}
         self.enter_context(patch.object(subprocess.Popen, "_execute_child", self._make_hook()))
+        if self.staller:  # the chaos kit pauses whole groups
+            self.enter_context(patch.object(os, "killpg", self.staller.note_pauses(os.killpg)))
 
     def _make_hook(self):
         signature = inspect.signature(EXECUTE_CHILD)
