@@ -6,7 +6,7 @@ from pinfold.processes.cluster import ClusterOptions
 from pinfold.transport.base import MIB
 from tests.compatibility.releases import ROOT, for_releases_since, run_python
 from tests.support.processes import LONG_LEASE, read_counters
-from tests.support.streams import DirectWriteCluster, connect
+from tests.support.streams import DirectWriteCluster, connect, find_address
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CLIENT = """
@@ -44,6 +44,5 @@ def test_stores_loads_and_moves_between_releases(old):
             assert counters["process.streams.received_bytes"] == 4 * MIB
             assert counters["process.streams.sent_bytes"] >= reads * 4 * MIB
         with connect(cluster, "admin") as cache:
-            cache.stat(endpoint := cluster.nodes["old"].endpoint)
-            offer = cache._loop.transport.find_stream_address(endpoint).offer
+            offer = find_address(cluster, cache, "old").offer
             assert offer.is_version_2 is (old.name != "release-0.5")

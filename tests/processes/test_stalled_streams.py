@@ -11,11 +11,12 @@ from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from pinfold.transport.base import MIB
 from tests.support.processes import LONG_LEASE
-from tests.support.streams import make_key, read_metric
+from tests.support.streams import DirectWriteCluster, make_key, read_metric
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 VALUES = {"node.dram": "64MiB", "directory.grace": "50ms", "directory.node_lease": LONG_LEASE}
+HEALTH = "pinfold.loops.node.health"
 BLOCKS = [os.urandom(MIB)]
 
 
@@ -34,15 +35,15 @@ def test_move_overtakes_a_move_from_a_hung_disk():
             assert len(cache.describe(on_disk).copies) == 2, "the first move has ended"
 
 
+class PatientCluster(DirectWriteCluster, ChaosCluster):
+    """Its node never gives a store up, so reads from a hung one last as long as the fault."""
+
+    node_constants = dict.fromkeys([f"{HEALTH}:PROBE_TIMEOUT_MS", f"{HEALTH}:HUNG_MS"], 600_000)
+
+
 def test_put_overtakes_reads_from_a_hung_store():
-    # The reads occupy all streams only from their second request until the node gives the store up,
-    # two seconds later. A busy host may miss that time. A put that waits for a read always does.
-    wait_until(does_put_end_before_hung_reads, "a put has overtaken the reads", wait_s=120)
-
-
-def does_put_end_before_hung_reads():
     options = ClusterOptions(("n1",), values=VALUES | {"node.ssd": "0"})
-    with ChaosCluster(options, shared_memory=True) as cluster, ThreadPoolExecutor(32) as threads:
+    with PatientCluster(options, shared_memory=True) as cluster, ThreadPoolExecutor(32) as threads:
         cache = cluster.connect(timeout_ms=60_000, node_attempt_ms=60_000)
         keys = [make_key() for _ in range(32)]
         cache.store_chain(keys, [[os.urandom(100_000)] for _ in keys], run=32)
@@ -54,4 +55,5 @@ def does_put_end_before_hung_reads():
             waiting = set(cache._loop._streams.pool.jobs)
             assert cache.put_cache(make_key(), BLOCKS).created
             waiting.intersection_update(cache._loop._streams.pool.jobs)
-            return len(waiting) == JOBS_PER_NODE_MAX and not any(read.done() for read in reads)
+            assert len(waiting) == JOBS_PER_NODE_MAX
+            assert not any(read.done() for read in reads)

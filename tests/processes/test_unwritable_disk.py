@@ -11,6 +11,7 @@ import pytest
 import pinfold
 from pinfold.cli import main
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import read_counters
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
@@ -70,7 +71,7 @@ def test_only_node_stays_in_service_and_is_reported(capsys):
                 yield
 
         def check_health():
-            assert cluster.figures()["node/n1"]["process.ready"]
+            assert read_counters(cluster)["process.ready"]
             for command in (["status", "--check"], ["doctor", "--timeout=20s"]):
                 assert main([*config, *command]) == 1
                 assert "disk refuses writes" in capsys.readouterr().out

@@ -80,9 +80,9 @@ def connect(cluster, role="client:a", *, is_remote=False, **config):
     return pinfold.connect(cluster.endpoint, key=path, **config)
 
 
-def find_address(cluster, cache):
+def find_address(cluster, cache, name="n1"):
     """Wait for the node's stream address, which a client has only while its link is up."""
-    node = cluster.nodes["n1"].endpoint
+    node = cluster.nodes[name].endpoint
 
     def ask_node():
         cache.stat(node)

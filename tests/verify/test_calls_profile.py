@@ -15,7 +15,16 @@ from pinfold.verify.simulator import RunPlan, make_plan, replay, run_plan, simul
 from pinfold.verify.simulator.calls import execution, puts
 from pinfold.verify.simulator.run import BadLine
 
-SEED_WITH_STREAMS = 13
+SEEDS_MAX = 100
+
+
+def find_failing_plan(**options) -> RunPlan:
+    """Search for a seed, because each new kind of step changes what all seeds draw."""
+    for seed in range(SEEDS_MAX):
+        plan = make_plan(seed, profile="calls", **options)
+        if run_plan(plan).has_failed:
+            return plan
+    pytest.fail("no seed finds the bug")
 
 
 def rerun(command: str) -> int:
@@ -28,7 +37,7 @@ def test_bug_in_stream_code_is_found_shrunk_and_replayed(monkeypatch, tmp_path: 
     file = tmp_path / "failure.txt"
     with monkeypatch.context() as planted:
         planted.setattr(ClientStreams, "_recover_sent_writes", lambda *_: [])
-        plan = make_plan(SEED_WITH_STREAMS, profile="calls", scenario=file)
+        plan = find_failing_plan(scenario=file)
         result = run_plan(plan, shorten=True)
         assert (result.verdict, result.invariant) == ("violated", "CALL-5")
         assert result.actions == len(result.steps) <= 3
