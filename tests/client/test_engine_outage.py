@@ -101,6 +101,7 @@ def known_chunks_fixture(request):
             cache.find_prefix(make_prompt("any"), timeout_ms=10)
         known.on_lookup_failed(failed.value)
         yield known
+        cache.close(timeout_ms=0)
 
 
 def test_chunk_that_the_directory_reported_missing_is_forgotten(known):

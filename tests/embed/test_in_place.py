@@ -342,7 +342,7 @@ def test_reservation_names_a_wrong_size_and_its_expiry(start):
     cache, node = start(bytearray(8 * PAGE))
     with pytest.raises(ValueError, match="has 8192 bytes, not 4096"):
         cache.reserve(node, Key("t", "m", "1", Layout("bfloat16", (2, 2_048)), "p", 1), PAGE)
-    with cache.reserve(node, KEY, PAGE) as group:
+    with cache.reserve(node, KEY, PAGE, timeout_ms=1_500) as group:
         cache.purge(KEY.tenant)
         (copy,) = node._loop.machine.state.copies.values()
         wait_until(lambda: node._loop.machine.state.copies[copy.id].free_ordered, "it is freed")

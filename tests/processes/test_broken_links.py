@@ -8,6 +8,7 @@ import pinfold
 from pinfold.cli import main
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import SHORT_INTERVALS
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
@@ -18,7 +19,9 @@ CHUNK = [bytes(range(256)) * 1_024]
 @pytest.fixture(name="cluster", scope="module")
 def cluster_fixture():
     values = {"node.dram": "64MiB", "node.ssd": "0", "directory.node_lease": "60s"}
-    with ChaosCluster(ClusterOptions(("n1", "n2"), values=values, stores=())) as cluster:
+    with ChaosCluster(
+        ClusterOptions(("n1", "n2"), values=SHORT_INTERVALS | values, stores=())
+    ) as cluster:
         yield cluster
 
 

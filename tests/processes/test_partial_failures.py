@@ -8,14 +8,14 @@ import pytest
 import pinfold
 from pinfold.cli import main
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import SHORT_INTERVALS
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 NUMBERS = count()
-VALUES = {
+VALUES = SHORT_INTERVALS | {
     "node.dram": "16MiB",
     "node.ssd": "0",
-    "node.heartbeat": "200ms",
     "node.fetch_timeout": "200ms",
 }
 

@@ -10,11 +10,11 @@ from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.testing.chaos.resources import RESOURCES
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import LONG_LEASE, read_counters
+from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, read_counters
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
-VALUES = {
+VALUES = SHORT_INTERVALS | {
     "node.dram": "256MiB",
     "node.ssd": "1GiB",
     "node.unreadable_limit": "1ms",
@@ -44,13 +44,13 @@ def test_servers_keep_their_data_and_recover(resource):
         with cluster.exhaust("n1", resource), cluster.exhaust("directory", resource):
             purge = cache.purge("t", "other").purge
             for client in cache, cluster.connect("late"):
-                put = client.put_many([(new, [make_block(new)])], tier=Tier.SSD, timeout_ms=1_500)
+                put = client.put_many([(new, [make_block(new)])], tier=Tier.SSD, timeout_ms=500)
                 if not isinstance(put[0], pinfold.CallFailed):
                     # The tier is a preference, and DRAM needs no new file or thread.
                     assert resource != "memory"
                     assert cache.locate_many([new])[0].tier is Tier.DRAM
                     assert cache.get_cache(new).data[0] == make_block(new)
-                got = client.get_many([disk], timeout_ms=1_500)[0]
+                got = client.get_many([disk], timeout_ms=500)[0]
                 assert isinstance(got, pinfold.CallFailed) or got.data[0] == make_block(disk)
             assert cache.get_cache(memory).data[0] == make_block(memory)
         assert not cluster.ended()

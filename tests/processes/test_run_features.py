@@ -7,14 +7,14 @@ from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing import ChaosCluster
 from tests.support.live_folders import read_files
+from tests.support.processes import SHORT_INTERVALS
 from tests.support.prompts import list_run_lengths, load, make_blocks, make_chain, store
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
-VALUES = {
+VALUES = SHORT_INTERVALS | {
     "node.dram": "6MiB",
     "node.ssd": "16MiB",
-    "directory.grace": "100ms",
     "directory.store": "memory",
 }
 

@@ -10,7 +10,7 @@ from pinfold.settings import keys
 from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.transport.base import MIB
 from tests.support import stalling_client
-from tests.support.processes import LONG_LEASE, poll_purge
+from tests.support.processes import LONG_LEASE, SHORT_INTERVALS, poll_purge
 from tests.support.slabs import read_slab
 from tests.support.stalling_client import FILLER, READ_BYTES, STORED, WRITE_BYTES, WRITTEN, make_key
 from tests.support.streams import DirectWriteCluster
@@ -28,7 +28,12 @@ class Cluster(DirectWriteCluster, ChaosCluster):
 
 @pytest.fixture(scope="module")
 def cluster():
-    values = {"node.dram": "64MiB", "node.ssd": "0", "node.group": "32MiB", "node.tenant": "a"}
+    values = SHORT_INTERVALS | {
+        "node.dram": "64MiB",
+        "node.ssd": "0",
+        "node.group": "32MiB",
+        "node.tenant": "a",
+    }
     values["directory.node_lease"] = LONG_LEASE
     with Cluster(ClusterOptions(("n1",), values=values, keys=True, stores=())) as running:
         keys.make_key(running.keys_folder, "client:a")

@@ -44,7 +44,7 @@ def put(cache, key, is_local):
     if is_local:
         jobs.SLAB_PIECE_BYTES = MIB
     stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
-    cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=3_000)
+    cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=1_500)
 
 
 def get(cache, key, is_local):
