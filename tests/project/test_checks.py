@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.real_time import find_reason_for_real_time
+from tests.suites import is_listed_as_extended
 from tests.support.world_share import SHARES, select_share
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -159,8 +160,13 @@ def list_entry_files(part: str) -> list[Path]:
     """Return the Python files with which a part of the release check starts."""
     if part == "stalls":
         tests = {str(file.relative_to(ROOT)): file for file in ROOT.glob("tests/**/test_*.py")}
-        files = [file for name, file in tests.items() if not find_reason_for_real_time(name)]
-        return [file for file in files if re.search("mark.processes|NEEDS_ETCD", file.read_text())]
+        return [
+            file
+            for name, file in tests.items()
+            if not find_reason_for_real_time(name)
+            if not is_listed_as_extended(name)
+            or re.search("mark.processes|NEEDS_ETCD", file.read_text())
+        ]
     if part == "long-tests":
         tests = [file for file in ROOT.glob("tests/**/test_*.py") if "engines" not in file.parts]
         return [file for file in tests if re.search(r"mark\.(slow|nightly)\b", file.read_text())]

@@ -43,3 +43,24 @@ def test_each_test_is_in_one_suite_and_runs_if_named() -> None:
     assert {test.partition("::")[0] for test in product} == set(SAMPLE[:3])
     assert {test.partition("::")[0] for test in extended} == {*SAMPLE[:2], SAMPLE[3]}
     assert sorted(product + extended) == collect_test_ids("--suite=product", *SAMPLE)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import time; time.monotonic()",
+        "from time import perf_counter",
+        "from time import sleep",
+        "from pinfold.system.clock import monotonic",
+        "import threading; threading.enumerate()",
+        "import tracemalloc",
+        "import core",
+    ],
+)
+def test_lint_forbids_a_tests_own_clock_and_measurements(line: str) -> None:
+    ruff = Path(sys.executable).with_name("ruff")
+    command = [ruff, "check", "--stdin-filename=tests/client/test_new.py"]
+    done = subprocess.run(
+        command, input=line, cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert "is banned" in done.stdout
