@@ -23,6 +23,7 @@ from pinfold.embed import (
 from pinfold.loops.logs import RATE_LIMIT_COUNT
 from pinfold.transport.base import MisuseError
 from tests.support.embed_hosts import AsyncHost, make_key
+from tests.support.launcher import slow_clock
 
 
 def test_chain_of_megabyte_chunks_is_stored_and_loaded() -> None:
@@ -117,7 +118,11 @@ def test_wait_for_nodes_ignores_the_registration_of_a_crashed_node() -> None:
         async with host as cache:
             await host.kill("w1")
             await host.start("w1")
-            await cache.wait_for_nodes("w1")
+            waiting = asyncio.create_task(cache.wait_for_nodes("w1"))
+            while not waiting.done():
+                await asyncio.wait([waiting], timeout=0.05)
+                slow_clock.skip(0.1)  # toward the end of the crashed node's lease
+            await waiting
             assert host.endpoints["w1"].driver.machine.state.links[0].registered
             with pytest.raises(TimeoutError, match=r"w3.*did not all register"):
                 await cache.wait_for_nodes("w1", "w3", timeout_ms=100)

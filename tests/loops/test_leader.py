@@ -10,6 +10,8 @@ from pinfold.loops.leader import LEADER_TIMEOUT_MS, LEARNED_MAX, LeaderWire
 from pinfold.transport.base import Problem
 from pinfold.transport.envelope import Welcome
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.waiting import wait_until
+from tests.support.zmq_harness import ONE_GREETING
 
 
 class FakeNetwork:
@@ -131,13 +133,15 @@ def test_new_cluster_starts_without_old_addresses_and_term():
 def exchange_until(wire, address, servers, condition):
     """Send queries until `condition(received)` holds, where `received` counts them by server."""
     received = [0] * len(servers)
-    for _ in range(2_000):
+
+    def exchange():
         wire.send(address, Status("client/a", "token"))
         wire.poll(2)
-        received = [n + len(server.poll(1)) for n, server in zip(received, servers, strict=True)]
-        if condition(received):
-            break
-    assert condition(received)
+        for index, server in enumerate(servers):
+            received[index] += len(server.poll(1))
+        return condition(received)
+
+    wait_until(exchange, pause_s=0)
     return received
 
 
@@ -151,7 +155,11 @@ def test_standby_refers_a_new_peer_to_the_leader():
 
 
 def test_connected_peer_learns_of_a_new_standby():
-    with ServerWire() as first, ServerWire() as second, ClientWire("client/a") as client:
+    with (
+        ServerWire() as first,
+        ServerWire() as second,
+        ClientWire("client/a", limits=ONE_GREETING) as client,
+    ):
         wire = LeaderWire(client, [first.address], int)
         exchange_until(wire, first.address, [first], all)
         first.announce_directories((first.address, second.address))

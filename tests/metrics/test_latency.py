@@ -6,6 +6,7 @@ The tests use virtual time, except the one for the queue.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from threading import Event
 from typing import Any
 
 import pytest
@@ -35,7 +36,8 @@ from pinfold.metrics.latency import (
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, GROUPS, SPECS, Run
-from tests.support.waiting import spend_time, wait_until
+from tests.support.launcher import slow_clock
+from tests.support.waiting import wait_until
 
 
 def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
@@ -79,18 +81,25 @@ def test_slowest_stage_is_reported_as_the_bottleneck(slow: dict[str, Any], step:
 
 
 class SlowTier(PhantomTier):
+    def __init__(self) -> None:
+        super().__init__()
+        self.may_start = Event()
+
     def load(self, *arguments: Any) -> Any:
-        spend_time(0.02)
+        self.may_start.wait()
+        slow_clock.skip(1)
         return super().load(*arguments)
 
 
 def test_queue_is_the_bottleneck_with_too_few_workers() -> None:
     stats = NodeStats()
     spec = SPECS[0]
-    executor = ThreadedExecutor({Tier.SSD: SlowTier()}, workers=1)
+    tier = SlowTier()
+    executor = ThreadedExecutor({Tier.SSD: tier}, workers=1)
     executor.on_timing = stats.record_storage_io
     for number in range(12):
         executor.submit(LoadBlocks(number, Instance(CopyId(0, number, 0), Tier.SSD), spec, (0,)))
+    tier.may_start.set()
     done: list[Any] = []
     wait_until(lambda: done.extend(executor.poll()) or len(done) == 12, "all loads have finished")
     assert executor.close()

@@ -21,7 +21,7 @@ from pinfold.loops.logs import extract_log_fields
 from pinfold.loops.traces import attach_trace, strip_trace
 from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, SPECS, Run
-from tests.support.waiting import spend_time
+from tests.support.launcher import slow_clock
 
 KEY = Key("tests", "model", "1", Layout(), "traced", 1)
 EXPORTER = InMemorySpanExporter()
@@ -73,7 +73,7 @@ def test_slow_ssd_load_shows_in_its_span(monkeypatch: pytest.MonkeyPatch, tmp_pa
     load = os.preadv
 
     def slow_load(*arguments: Any) -> Any:
-        spend_time(0.2)
+        slow_clock.skip(0.2)
         return load(*arguments)
 
     with LocalCache("1MiB", ssd="1MiB", path=tmp_path) as cache:

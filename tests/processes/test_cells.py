@@ -26,6 +26,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.processes
 
 NUMBERS = count()
+NO_RESEND = {"attempt_ms": 5_000}  # a lookup that is sent again counts again
 OPTIONS = ClusterOptions(
     nodes=("n1",),
     values=SHORT_INTERVALS | {"node.dram": "64MiB", "node.ssd": "0", "directory.node_lease": "15s"},
@@ -458,7 +459,7 @@ def read_hit_counts(cache, cell=None):
     "options", [{"home": "c1"}, {"home": "c2"}, {"route_by": "group"}, {"route_by": "model"}]
 )
 def test_hit_counts_are_those_of_the_client(fleet, client1, client2, options, pins):
-    options = options | {"attempt_ms": 5_000}  # a lookup that is sent again counts again
+    options = options | NO_RESEND
     chain = make_keys(20)
     put_groups(client2, chain[:3] + chain[8:12])
     put_groups(client1, chain[3:7] + chain[12:18])
@@ -476,7 +477,10 @@ def test_estimate_sees_each_lookup_once_and_check_sees_a_dead_cell(capfd):
     with LocalCells(2, OPTIONS) as cells:
         cli = make_cli_runner(capfd, ["--config", str(cells.config_file)])
         chain = make_keys(4)
-        with connect(cells.endpoint, home="c1") as one, connect(cells.endpoint, home="c2") as two:
+        with (
+            connect(cells.endpoint, home="c1", **NO_RESEND) as one,
+            connect(cells.endpoint, home="c2") as two,
+        ):
             one.put_many([(key, [bytes(1 << 20)]) for key in make_keys(4)])
             two.put_many([(key, [bytes(1 << 20)]) for key in chain])
             for _ in range(200):

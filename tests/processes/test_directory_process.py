@@ -38,6 +38,7 @@ from pinfold.processes.directory import DirectoryProcess
 from pinfold.processes.serving import ProcessHost
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, MisuseError
+from tests.support.launcher import slow_clock
 
 CLIENT_A = Peer("client/a")
 GROUP = GroupId(bytes(16))
@@ -147,7 +148,8 @@ def run_directory(store: RecordingStore, wire: FakeWire, **settings: str) -> tup
     process = DirectoryProcess(
         load(flags).settings, log, open_store=store.open_and_count_opens, make_wire=lambda _: wire
     )
-    exit_code = process.run()
+    with slow_clock.freeze():  # the loop would end a batch after a stall
+        exit_code = process.run()
     assert wire.closed == 1
     return exit_code, stream.getvalue()
 

@@ -25,12 +25,17 @@ LONG_TIMEOUTS = Limits(
     heartbeat_ms=500,
     heartbeat_timeout_ms=8_000,
     linger_ms=200,
+    handshake_ms=60_000,  # ZeroMQ counts it in real time
 )
 """Transport limits with long timeouts, so that a slow test host does not make a peer look dead."""
 SHORT_TIMEOUTS = attrs.evolve(
     LONG_TIMEOUTS, connect_ms=500, heartbeat_ms=100, heartbeat_timeout_ms=400
 )
 """Short timeouts, for tests of unreachable or stopped peers."""
+ONE_GREETING = attrs.evolve(
+    LONG_TIMEOUTS, greet_again_ms=60_000, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000
+)
+"""Limits for tests that count greetings or their responses, which a stall would repeat."""
 Wire = ClientWire | ServerWire
 
 

@@ -143,7 +143,7 @@ def test_invalid_write_batch_closes_only_its_connection(
 
 @same_host
 def test_stalled_sender_is_dropped_when_others_wait(wires, client, monkeypatch):
-    monkeypatch.setattr("pinfold.transport.released.runs.STALL_MS", 100)
+    monkeypatch.setattr("pinfold.transport.released.runs.STALL_MS", 1_000)  # outlasts a stall
     server = wires(ServerWire)
     other = wires(type(client), "client/b")
     server.sink = lambda source, *args: (

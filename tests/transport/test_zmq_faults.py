@@ -30,6 +30,7 @@ from tests.support.waiting import WAIT_S, assert_is_prompt, wait_until
 from tests.support.zmq_harness import (
     COPY,
     LONG_TIMEOUTS,
+    ONE_GREETING,
     SHORT_TIMEOUTS,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
@@ -89,7 +90,7 @@ def test_peer_with_other_metadata_store_id_is_rejected_with_remedy(
     wires: Callable[..., Any],
 ) -> None:
     server = wires(ServerWire, store_id="store-1")
-    foreign_client = wires(ClientWire, "client/s", store_id="store-2")
+    foreign_client = wires(ClientWire, "client/s", store_id="store-2", limits=ONE_GREETING)
     new_client = wires(ClientWire, "client/n")
     foreign_client.send(server.address, make_node_stat_request(1))
     poll_until(server, foreign_client, until=lambda _: foreign_client.counters.problems)

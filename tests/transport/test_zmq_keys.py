@@ -15,6 +15,7 @@ from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (  # noqa: F401
     LONG_TIMEOUTS,
+    ONE_GREETING,
     make_blocks,
     make_guard_released_response,
     make_message_count_condition,
@@ -285,6 +286,7 @@ def test_allowlist_is_not_sent_to_clients(
 ) -> None:
     server = cluster.server
     client = cluster.add_client()
+    client.limits = ONE_GREETING
     client.send(server.address, make_node_stat_request())
     poll_until(client, server, until=make_message_count_condition(1))
     controls: list[Any] = []

@@ -29,6 +29,7 @@ from tests.support.measuring import read_resident_bytes
 from tests.support.waiting import WAIT_S, Stopwatch
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
+    ONE_GREETING,
     client_fixture,  # noqa: F401
     connect_raw_dealer,
     make_blocks,
@@ -109,7 +110,7 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
         untaken_bytes_max=4 * MIB,
     )
     server = wires(ServerWire, limits=limits)
-    good = wires(ClientWire, "client/good")
+    good = wires(ClientWire, "client/good", limits=ONE_GREETING)
     good.send(server.address, make_node_stat_request())
     poll_until(good, server, until=make_message_count_condition(1))
     before = read_resident_bytes()
