@@ -11,7 +11,13 @@ from pinfold.cli.doctor.cluster import DialedPorts, ProbedStandby, ReportedCell,
 from pinfold.cli.doctor.data_path import ProbedPath, judge_data_path
 from pinfold.cli.doctor.findings import ProbeFailure
 from pinfold.cli.doctor.folders import FolderSpace
-from pinfold.cli.doctor.host import ProbedHost, ProbedLibrary, judge_configured_host
+from pinfold.cli.doctor.host import (
+    ProbedHost,
+    ProbedLibrary,
+    judge_configured_host,
+    judge_host,
+    probe_host,
+)
 from pinfold.cli.doctor.nodes import ProbedNode
 from pinfold.cli.doctor.port import PortUse, ProbedPort
 from pinfold.cli.doctor.roles import HostRoles
@@ -200,3 +206,13 @@ def test_findings_keep_their_order_and_name_their_cell():
         ("data path", "ok", False),
         ("port", "fail", False),
     ]
+
+
+@pytest.mark.parametrize(
+    ("sleeps_ms", "verdict"),
+    [((2_500, 10, 10), "ok"), ((10, 10, 2_500), "ok"), ((2_500,) * 3, "fail"), ((0,) * 3, "fail")],
+)
+def test_one_stall_of_the_host_is_no_broken_clock(monkeypatch, sleeps_ms, verdict):
+    readings_ns = iter([ms * 1_000_000 for each in sleeps_ms for ms in (0, each)])
+    monkeypatch.setattr("pinfold.cli.doctor.host.perf_counter_ns", readings_ns.__next__)
+    assert [each.verdict for each in judge_host(probe_host()) if each.what == "clock"] == [verdict]

@@ -7,6 +7,7 @@ import time
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from attrs import frozen
@@ -52,7 +53,8 @@ def probe_host() -> ProbedHost:
         platform=sys.platform,
         python=sys.version_info[:3],
         libraries=tuple(map(_probe_library, EXTRAS)),
-        sleep_ms=_probe_sleep_ms(),
+        # The median, because one stall of a busy host says nothing about its clock.
+        sleep_ms=median(_probe_sleep_ms() for _ in range(3)),
         date=time.gmtime(),
         free_shm_bytes=_probe_shared_memory(),
     )
