@@ -1,5 +1,8 @@
 """An engine's identity includes every setting that its table does not list as neutral."""
 
+from array import array
+from types import SimpleNamespace
+
 import pytest
 
 from pinfold.engines.identity.classification import Classification
@@ -17,6 +20,14 @@ cache = "dtype"
 reason = "States."
 only_with = "recurrent layers"
 envs = "STATE_LAYOUT"
+"""
+FAMILY = """
+[[family]]
+reason = "Tokens."
+settings = "tokenizer length"
+files = "hasher"
+module = "Hasher"
+values = "module.token_map model_config.length"
 """
 
 
@@ -45,3 +56,22 @@ def test_unclassified_value_is_described_by_its_hash(tmp_path):
 def test_setting_in_two_groups_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"envs\.PORT is classified twice"):
         load(tmp_path, TABLE.replace("STATE_LAYOUT", "PORT"))
+
+
+def test_family_counts_only_for_models_with_its_module(tmp_path):
+    class Hasher:
+        def __init__(self, *tokens):
+            self.token_map = array("i", tokens)
+
+    class DerivedHasher(Hasher): ...
+
+    def describe(module, length=8):
+        model = SimpleNamespace(modules=lambda: [module])
+        table = load(tmp_path, TABLE + FAMILY)
+        return table.describe_families([model], SimpleNamespace(length=length))
+
+    assert describe(object()) == {}
+    assert describe(DerivedHasher(1)) == describe(Hasher(1)) != describe(Hasher(2))
+    assert describe(Hasher(1), length=9) != describe(Hasher(1))
+    with pytest.raises(RuntimeError, match=r"has no module\.token_map"):
+        describe(Hasher.__new__(Hasher))

@@ -55,12 +55,20 @@ EMBEDDINGS = {"runner": "pooling", "convert": "embed", "skip_tokenizer_init": Fa
 """These need `make_tokenizer` in the model's folder."""
 FAMILIES = {
     "Llama": {},
+    "Qwen2": {},
     "Gemma2": {"head_dim": 64, "sliding_window": 128, "tie_word_embeddings": True},
     "DeepseekV2": {
         "num_key_value_heads": 4,
         "first_k_dense_replace": 2,
         "q_lora_rank": None,
         "num_experts_per_tok": 2,
+        "initializer_range": 0.05,
+    },
+    "DeepseekV3": {
+        "num_key_value_heads": 4,
+        "first_k_dense_replace": 3,
+        "q_lora_rank": None,
+        "num_nextn_predict_layers": 1,
         "initializer_range": 0.05,
     },
     "Qwen3Next": {

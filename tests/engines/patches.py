@@ -7,6 +7,7 @@ import sys
 import time
 from abc import abstractmethod, update_abstractmethods
 from contextlib import suppress
+from functools import reduce
 from importlib import import_module
 from threading import Lock
 from unittest.mock import Mock, patch
@@ -37,8 +38,13 @@ def import_from(folder, _):
     sys.path.append(str(folder))
 
 
-def skip_last_layer_in_loads(_):
-    """A mutant: once the self-test has passed, loads leave out the last layer, a draft model's."""
+def skip_last_layer_in_loads(engine):
+    """The last layer is a draft model's."""
+    skip_layer_in_loads(-1, engine)
+
+
+def skip_layer_in_loads(layer, _):
+    """A mutant: once the self-test has passed, loads leave out one layer of each group."""
     from pinfold.engines.transfer.loads import LoadPipeline
 
     upload = LoadPipeline._upload
@@ -46,9 +52,31 @@ def skip_last_layer_in_loads(_):
     def upload_and_erase(pipeline, load, batch, rows):
         upload(pipeline, load, batch, rows)
         for piece in [shard.piece for shard in batch]:
-            pipeline._copier._groups[piece.group][-1][piece.block_ids] = 0
+            pipeline._copier._groups[piece.group][layer][piece.block_ids] = 0
 
     LoadPipeline._upload = upload_and_erase
+
+
+def report_device(name, fp8_format, _):
+    import torch
+    from vllm.platforms import current_platform
+
+    platform = type(current_platform)
+    platform.get_device_name = classmethod(lambda *_: name)
+    platform.fp8_dtype = classmethod(lambda _: getattr(torch, fp8_format))
+
+
+def change_config_in_workers(_):
+    """As a model does that decides something while it loads."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    load = CPUWorker.load_model
+
+    def change_and_load(worker, *args, **kwargs):
+        worker.model_config.hf_config.rms_norm_eps = 0.1
+        load(worker, *args, **kwargs)
+
+    CPUWorker.load_model = change_and_load
 
 
 def swap_two_shards(_):
@@ -187,3 +215,18 @@ def limit_load_rate(_, chunk_s):
         return load(transfers, shards, *args)
 
     Transfers.load = wait_and_load
+
+
+def change_sglang_worker(changes, _):
+    """Set attributes of SGLang's model runner, by their paths, once it has its model and pools."""
+    from sglang.srt.managers.scheduler import Scheduler
+
+    initialize = Scheduler.init_model_worker
+
+    def initialize_and_change(scheduler):
+        initialize(scheduler)
+        for path, value in changes.items():
+            *owners, name = path.split(".")
+            setattr(reduce(getattr, owners, scheduler.tp_worker.model_runner), name, value)
+
+    Scheduler.init_model_worker = initialize_and_change

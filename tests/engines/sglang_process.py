@@ -110,6 +110,10 @@ class Engine:
         os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
         self.sglang = engine.Engine(server_args=args)
 
+    def run(self, function):
+        """Call a module-level function in the engine's process, which the scheduler inherits."""
+        return function(self)
+
     def generate(self, prompts):
         """Run prompts concurrently, and return each one's cached token count and output tokens."""
         answers = self.sglang.generate(input_ids=prompts, sampling_params=GREEDY)

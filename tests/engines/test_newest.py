@@ -43,6 +43,7 @@ VLLM_MODELS = [
     SEED.format(76),  # images
     "test_vllm_identity.py::test_chunks_of_release_0_6_hit_unless_they_may_be_wrong",
     "test_vllm_nixl.py",
+    "test_vllm_resolved.py",
     "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
     "test_vllm_weights.py::test_update_makes_the_identity_private_without_a_reset",
 ]
@@ -54,6 +55,8 @@ SGLANG = [
     "test_sglang_windows.py",
 ]
 SGLANG_ENGINES = [
+    "test_sglang_engine.py::test_identity_of_release_0_7_stays_unless_the_worker_differs",
+    "test_sglang_settings.py",
     "test_sglang_engine.py::test_engines_share_cached_prompts_across_a_node_restart",
     "safety/test_all_adapters.py::test_only_equal_lora_adapters_share[sglang]",
     "safety/test_all_adapters.py::test_only_equal_salts_share[sglang]",

@@ -5,16 +5,21 @@ import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from multiprocessing import Pipe
 from threading import Event, Semaphore
 from types import SimpleNamespace
 
 import pytest
 
-from tests.engines.forked import EngineProxy
-from tests.engines.helpers import SLOW, read_command_from_docs, require_engine
+from pinfold import connect
+from tests.compatibility.releases import extract_release
+from tests.engines.forked import EngineProxy, make_prompt
+from tests.engines.helpers import SLOW, list_run_lengths, read_command_from_docs, require_engine
+from tests.engines.patches import change_sglang_worker, use_adapters_of
 from tests.engines.sharing import check_engines_share_cache, run_process
 from tests.engines.test_sglang import storage_factory, stub_imports_fixture  # noqa: F401  fixtures
+from tests.support.waiting import wait_until
 
 # ruff: noqa: F811  the imported fixture `storage_factory` is an argument of the tests
 
@@ -34,8 +39,11 @@ CPU_FLAGS = [
 
 
 @contextmanager
-def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {})):
-    """Start an engine with the documented flags for each dict of backend options in `extras`."""
+def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {}), patches=None):
+    """Start an engine with the documented flags for each dict of backend options in `extras`.
+
+    `patches` has functions that first run in an engine's process, by the engine's position.
+    """
     *documented, config = read_command_from_docs("sglang", endpoint)[3:]
     documented[documented.index("MODEL")] = str(model)
     pipes = [Pipe() for _ in extras]
@@ -57,6 +65,8 @@ def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {})):
                 "--hicache-storage-prefetch-policy=wait_complete",
                 f"--file-storage-path={output.name}.files",
             ]
+            if patches and len(engines) in patches:
+                engine.run(patches[len(engines)])
             engine.start([*documented, *own_flags, *flags])
             engines.append(engine)
         yield engines
@@ -66,6 +76,25 @@ def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {})):
 def test_engines_share_cached_prompts_across_a_node_restart(cluster, model, tmp_path):
     with start_engines(model, cluster.endpoint, tmp_path) as (first, second):
         check_engines_share_cache(cluster, first.generate, second.generate, chunk_tokens=64)
+
+
+@SLOW
+def test_identity_of_release_0_7_stays_unless_the_worker_differs(cluster, model, tmp_path):
+    import torch
+
+    patches = {
+        0: partial(use_adapters_of, extract_release("8d59bed", tmp_path)),
+        2: partial(change_sglang_worker, {"model_config.hf_config.rms_norm_eps": 0.1}),
+        3: partial(change_sglang_worker, {"kv_cache_dtype": torch.float8_e4m3fnuz}),
+    }
+    prompts = [make_prompt(1, 516)]
+    started = start_engines(model, cluster.endpoint, tmp_path, extras=[{}] * 4, patches=patches)
+    with started as (released, current, *changed), connect(cluster.endpoint) as cache:
+        [(_, tokens)] = released.generate(prompts)
+        wait_until(lambda: sum(list_run_lengths(cache)) == 8, "all pages are stored", wait_s=120)
+        assert current.generate(prompts) == [(512, tokens)]
+        for engine in changed:
+            assert engine.generate(prompts) == [(0, tokens)]
 
 
 def transfer_pages(method, storage):

@@ -27,6 +27,9 @@ from tests.engines.test_sglang import (  # noqa: F401  fixtures
 pytestmark = require_engine("sglang")
 DRAFT = {"resolved": {"speculative_algorithm": "EAGLE"}}
 CONTEXT_PARALLEL = {"place": {"attn_cp_size": 2}}
+AWQ = {"quant_method": "awq", "bits": 4, "group_size": 128, "zero_point": True}
+FP8 = {"resolved": {"kv_cache_dtype": "fp8_e4m3"}, "dtype": "uint8"}
+THREADS = '{"enable_multithread_load": true, "num_threads": 4}'
 COMPRESSED = {"resolved": {"attention_backend": "dsv4"}}
 
 
@@ -42,12 +45,16 @@ def servers(tmp_path_factory):
         return {"args": {"model_path": str(folder), **args}, "model": architecture, "revision": "1"}
 
     quantized = transformers.LlamaConfig(quantization_config={"quant_method": "fp8"})
+    large = transformers.DeepseekV3Config(dtype="bfloat16")
     sparse = transformers.DeepseekV3Config(index_topk=2048, index_head_dim=128, index_n_heads=64)
     return {
         "plain": {},
         "mla": serve_config(transformers.DeepseekV3Config(), "DeepseekV3ForCausalLM"),
         "moe": serve_config(transformers.Glm4MoeConfig(), "Glm4MoeForCausalLM"),
         "quantized": serve_config(quantized, "LlamaForCausalLM"),
+        "bfloat16": serve_config(transformers.LlamaConfig(dtype="bfloat16"), "LlamaForCausalLM"),
+        "awq": serve_config(transformers.LlamaConfig(quantization_config=AWQ), "LlamaForCausalLM"),
+        "Mistral Large": serve_config(large, "MistralLarge3ForCausalLM"),
         "recurrent": serve_config(
             transformers.Qwen3NextConfig(),
             "Qwen3NextForCausalLM",
@@ -161,6 +168,56 @@ def test_settings_of_other_kinds_of_models_do_not_split_servers(start):
     assert other.batch_exists(KEYS) == PAGES
 
 
+@pytest.mark.parametrize(
+    ("kind", "args", "pages"),
+    [
+        ("plain", {"load_format": "safetensors"}, PAGES),
+        ("plain", {"load_format": "runai_streamer"}, PAGES),
+        ("plain", {"load_format": "pt"}, 0),
+        ("plain", {"model_loader_extra_config": THREADS}, PAGES),
+        ("plain", {"model_loader_extra_config": '{"pattern": "other"}'}, 0),
+        ("bfloat16", {"dtype": "bfloat16"}, PAGES),
+        ("bfloat16", {"dtype": "float16"}, 0),
+        ("plain", {"dtype": "float32"}, 0),  # the checkpoint's, but `auto` means float16 then
+        ("Mistral Large", {"dtype": "bfloat16"}, PAGES),  # SGLang sets this itself
+        ("quantized", {"quantization": "fp8"}, PAGES),
+        ("plain", {"quantization": "fp8"}, 0),
+    ],
+    ids=str,
+)
+def test_flag_shares_only_if_it_repeats_the_default(start, kind, args, pages):
+    store_pages(start(kind))
+    assert start(kind, args=args).batch_exists(KEYS) == pages
+
+
+def test_quantization_flag_that_selects_other_kernels_splits(start, monkeypatch):
+    from sglang.srt.layers.quantization import QUANTIZATION_METHODS
+
+    marlin = QUANTIZATION_METHODS["awq_marlin"]
+    monkeypatch.setattr(marlin, "is_awq_marlin_compatible", lambda _: True)  # as on a GPU
+    store_pages(start("awq"))
+    assert start("awq", args={"quantization": "awq_marlin"}).batch_exists(KEYS) == PAGES
+    assert start("awq", args={"quantization": "awq"}).batch_exists(KEYS) == 0
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "pages"),
+    [("plain", {}, PAGES), ("plain", FP8, 0), ("plain", {"dtype": "uint8"}, 0), ("sparse", {}, 0)],
+    ids=["unquantized", "fp8 by flag", "fp8 by checkpoint", "indexer"],
+)
+def test_device_splits_only_quantized_kv(start, kind, change, pages):
+    import torch
+    from sglang.srt.platforms import current_platform
+    from sglang.srt.platforms.device_mixin import DeviceCapability
+
+    store_pages(start(kind, **change))
+    assert start(kind, **change).batch_exists(KEYS) == PAGES
+    with patch("sglang.srt.mem_cache.kv_cache_dtype.fp8_dtype", torch.float8_e4m3fnuz):
+        assert start(kind, **change).batch_exists(KEYS) == pages
+    with patch.object(current_platform, "get_device_capability", lambda *_: DeviceCapability(9, 5)):
+        assert start(kind, **change).batch_exists(KEYS) == pages
+
+
 def test_cpu_experts_are_identified_by_content(start, tmp_path):
     def start_with_experts(name, seed):
         return start("plain", resolved={"kt_weight_path": str(make_model(tmp_path / name, seed))})
@@ -200,8 +257,8 @@ def test_unclassified_settings_split_servers_and_no_secret_is_logged(start, capl
 
 
 @contextmanager
-def use_release_0_6(tree):
-    """Make SGLang load the adapter of release 0.6, from `tree`."""
+def use_release(tree):
+    """Make SGLang load the adapter of an earlier release, from `tree`."""
     current = [name for name in sys.modules if name.startswith("pinfold.engines.")]
     with (
         patch.dict(sys.modules),
@@ -241,8 +298,20 @@ def test_only_plain_servers_keep_the_identity_of_release_0_6(start, tmp_path):
         return [start(kind, **change).identity.name for kind, change in kept + cold]
 
     names = read_names()
-    with use_release_0_6(extract_release(COMMITS["0.6"], tmp_path)):
+    with use_release(extract_release(COMMITS["0.6"], tmp_path)):
         old_names = read_names()
     assert names[: len(kept)] == old_names[: len(kept)]
     assert not set(names[len(kept) :]) & set(old_names)
     assert not any("private" in revision for _, revision in names + old_names)
+
+
+def test_only_quantized_kv_loses_the_identity_of_release_0_7(start, servers, tmp_path):
+    def read_names():
+        names = {kind: start(kind).identity.name for kind in servers}
+        return names | {"fp8": start("plain", **FP8).identity.name}
+
+    names = read_names()
+    with use_release(extract_release("8d59bed", tmp_path)):
+        old_names = read_names()
+    cold = {kind for kind in names if names[kind] != old_names[kind]}
+    assert cold == {"compressed", "fp8", "sparse"}

@@ -112,6 +112,8 @@ def test_layers_count_unless_they_are_plain(config):
     assert describe(config, layers=RECURRENT)["layers"]
     assert describe(config, {"parallel_config.decode_context_parallel_size": 2})["layers"]
     assert describe(config, {"speculative_config.method": "mtp"})["layers"]
+    other_type = {"layers.0": PLAIN["layers.0"] | {"dtype": "torch.float64"}}
+    assert describe(config, layers=other_type)["layers"]
     one_rank = describe(config, layers=other_backend)
     assert one_rank["layers"]
     other_backend["layers.0"]["num_kv_heads"] = 1

@@ -10,16 +10,50 @@ format, and the same values up to rounding. Each adapter has a TOML file with gr
 This classifies `cache_config.num_gpu_blocks` and `cache_config.gpu_memory_utilization`. A group
 under `[[relevant]]` may have `only_with = "TRAIT"`, and is then neutral for engines without that
 trait. Names are never patterns, which would also match the settings of a newer engine.
+
+A `[[family]]` names the models whose KV depends on settings that are neutral for all others. See
+`Family` for its entries.
 """
 
 from __future__ import annotations
 
 import tomllib
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from operator import attrgetter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+from attrs import frozen
+
 from pinfold.engines.identity.model import hash_json_value, to_plain_data
+from pinfold.engines.versions import require_attributes
+
+
+@frozen
+class Family:
+    """Models that read neutral settings. An entry with several names separates them by spaces."""
+
+    reason: str
+    settings: str
+    files: str
+    """The engine's source files that read `settings`."""
+    module: str
+    """The name of a class. A model belongs to the family if it contains a module of that class."""
+    values: str
+    """What the identity includes: attributes of `module`, or of the engine's `model_config`."""
+
+    def describe(self, module: Any, model_config: Any) -> str:
+        sources = SimpleNamespace(module=module, model_config=model_config)
+        require_attributes("this engine", sources, *self.values.split())
+        described = []
+        for path in self.values.split():
+            value = attrgetter(path)(sources)
+            if hasattr(value, "tolist"):  # the text of a tensor omits most of it
+                value = hash_json_value(value.tolist())
+            described.append(f"{path}={value}")
+        return " ".join(described)
 
 
 class Classification:
@@ -27,6 +61,7 @@ class Classification:
 
     def __init__(self, file: Path) -> None:
         table = tomllib.loads(file.read_text(encoding="utf-8"))
+        self.families = [Family(**entry) for entry in table.get("family", ())]
         self._neutral: set[str] = set()
         self._relevant: dict[str, str | None] = {}
         """The trait that each relevant setting needs, if any."""
@@ -66,3 +101,14 @@ class Classification:
             name: f"hash:{hash_json_value(plain[name])}" for name in self.list_unclassified(plain)
         }
         return plain | hashes
+
+    def describe_families(self, models: Iterable[Any], model_config: Any) -> dict[str, list[str]]:
+        """Return the distinct values of each family that these loaded models belong to."""
+        values = defaultdict[str, set[str]](set)
+        for model in models:
+            for module in model.modules():
+                classes = {kind.__name__ for kind in type(module).__mro__}
+                for family in self.families:
+                    if family.module in classes:
+                        values[family.module].add(family.describe(module, model_config))
+        return {name: sorted(distinct) for name, distinct in values.items()}

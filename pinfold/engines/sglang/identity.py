@@ -11,7 +11,6 @@ from pinfold.engines.identity import (
     Identity,
     Unidentified,
     Weights,
-    extract_model_config_fields,
     find_cached_hub_commit,
     hash_json_value,
     identify_model_weights,
@@ -93,6 +92,7 @@ def build_server_identity(
     parts: dict[str, Any],
     server_id: str,
     *,
+    respelled: dict[str, Any],
     model: str,
     revision: str,
     revision_file: str,
@@ -100,7 +100,8 @@ def build_server_identity(
     """Return the identity of the server whose arguments are in `context`.
 
     `context` is SGLang's module `runtime_context`, and `settings` is the result of
-    `describe_settings`. `parts` describes the engine and its KV layout.
+    `describe_settings`. `parts` describes the engine, its model and its KV layout. The values in
+    `respelled` replace those of the arguments.
     """
     require_attributes(
         "SGLang",
@@ -133,17 +134,20 @@ def build_server_identity(
             raise Unidentified(f"with {flags[0]}, they do not come from {args.model_path}")
         return identify_weights(args.model_path, args.revision, args.load_format)
 
+    def read_arguments(source: Any, *names: str) -> dict[str, Any]:
+        resolved = read_identity_fields("SGLang", source, *names)
+        values = {name: respelled.get(name, value) for name, value in resolved.items()}
+        return {name: value for name, value in values.items() if value is not None}
+
     settings = dict(settings)
-    model_settings = read_identity_fields("SGLang", args, *MODEL_SETTINGS)
+    model_settings = read_arguments(args, *MODEL_SETTINGS)
     for name in CHANGED_MODEL_SETTINGS:
         if f"args.{name}" in settings:
             model_settings[name] = settings.pop(f"args.{name}")
     parts = parts | {
-        "config": extract_model_config_fields(context.process_model_config().hf_config),
         "model": model_settings,
         "attention": context.attention_backends(),
-        "draft": read_identity_fields(
-            "SGLang",
+        "draft": read_arguments(
             draft,
             "speculative_algorithm",
             "speculative_draft_model_quantization",

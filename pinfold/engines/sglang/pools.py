@@ -62,9 +62,15 @@ def check_pool(name: str, pool: Any) -> None:
 
 
 def make_page_suffix(
-    name: str, pool: Any, config: Any, *, is_main_replicated: bool, is_stored_by_every_rank: bool
+    name: str,
+    pool: Any,
+    config: Any,
+    *,
+    formats: dict[str, str],
+    is_main_replicated: bool,
+    is_stored_by_every_rank: bool,
 ) -> str:
-    """Return the suffix of an extra pool's page names.
+    """Return the suffix of an extra pool's page names. `formats` adds to the pool's layout.
 
     A page's key has the rank if every rank stores the pool. Otherwise all ranks load rank 0's
     pages, so this raises ValueError unless their bytes are known to be equal.
@@ -79,7 +85,7 @@ def make_page_suffix(
     # The identity already has the rank, unless the main pool is replicated.
     has_rank = not has_equal_bytes or (is_stored_by_every_rank and is_main_replicated)
     rank = (config.tp_rank, config.tp_size) if has_rank else None
-    return f".{name}.{hash_json_value([read_pool_layout(pool), rank])}"
+    return f".{name}.{hash_json_value([read_pool_layout(pool) | formats, rank])}"
 
 
 def read_pool_layout(pool: Any) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from pinfold.client.chains import count_cached_prefix
 from pinfold.core.ids import GroupId, Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
+from pinfold.engines.identity.resolved import list_quantized_types
 from pinfold.engines.sglang.identity import ServerIdentity, build_server_identity
 from pinfold.engines.sglang.pools import POOLS as POOLS  # a released import path
 from pinfold.engines.sglang.pools import check_pool, make_page_suffix, read_pool_layout
@@ -136,11 +137,16 @@ class PinfoldStorage(HiCacheStorage):
                 # These import SGLang's scheduler and models, which library use does not need.
                 from pinfold.engines.sglang.hooks import follow_weights
                 from pinfold.engines.sglang.settings import describe_settings
+                from pinfold.engines.sglang.spelling import respell_arguments
+                from pinfold.engines.sglang.survey import survey_worker
+            settings = describe_settings(self._config)
+            resolved = survey_worker(self._config, self.mem_pool_host, settings.get("traits", ()))
             identity = build_server_identity(
                 runtime_context,
-                describe_settings(self._config),
-                layout | {"engine": self._engine},
+                settings,
+                layout | resolved | {"engine": self._engine},
                 server_id,
+                respelled=respell_arguments(),
                 **options,
             )
             follow_weights(self, identity)
@@ -148,7 +154,7 @@ class PinfoldStorage(HiCacheStorage):
         return ServerIdentity(
             server_id,
             self._label,
-            layout,
+            layout | _describe_quantized_pool(self.mem_pool_host),
             lambda: identify_model_weights(""),
             revision=options["revision"],
             revision_file=options["revision_file"],
@@ -164,6 +170,7 @@ class PinfoldStorage(HiCacheStorage):
                 name,
                 host_pool,
                 self._config,
+                formats=_describe_quantized_pool(host_pool),
                 is_main_replicated=self._is_replicated,
                 is_stored_by_every_rank=self._is_stored_by_every_rank(host_pool, host_pool_name),
             )
@@ -426,6 +433,15 @@ class PinfoldStorage(HiCacheStorage):
     def close(self) -> None:
         log.info("pinfold: pages by outcome: %s", dict(self._chunks.take_counts()))
         self._chunks.close()
+
+
+def _describe_quantized_pool(pool: Any) -> dict[str, str]:
+    """Return the device's formats if a pool is quantized, and otherwise nothing."""
+    if not list_quantized_types([read_pool_layout(pool).get("dtype")]):
+        return {}
+    with explain_import_errors("SGLang", "sglang", TESTED):
+        from pinfold.engines.sglang.survey import describe_device_formats
+    return describe_device_formats()
 
 
 def _get_prefix_keys(extra_info: Any) -> list[str]:

@@ -8,7 +8,6 @@ in every engine that loads it.
 from __future__ import annotations
 
 import glob
-import inspect
 import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 
+from pinfold.engines.callers import list_calling_frames
 from pinfold.engines.vllm.compat import list_layer_managers
 
 
@@ -130,12 +130,9 @@ def find_connector_args_on_call_stack(name: str) -> Iterator[Any]:
 
 def find_objects_under_construction(kind: type, variable: str = "self") -> Iterator[Any]:
     """Yield a variable of each running constructor of a `kind`, innermost first."""
-    frame = inspect.currentframe()
-    while frame is not None:
+    for frame in list_calling_frames(kind):
         if frame.f_code.co_name == "__init__" and variable in frame.f_locals:
-            if isinstance(frame.f_locals.get("self"), kind):
-                yield frame.f_locals[variable]
-        frame = frame.f_back
+            yield frame.f_locals[variable]
 
 
 def can_kv_cache_group_omit_blocks(group: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -27,8 +28,10 @@ from pinfold.engines.identity import (
     hash_json_value,
     identify_model_weights,
 )
+from pinfold.engines.identity.resolved import choose_config, list_quantized_types
 from pinfold.engines.versions import describe_unsupported, read_identity_fields, require_attributes
 from pinfold.engines.vllm import compat
+from pinfold.engines.vllm.loaders import respell_loader_flags
 from pinfold.engines.vllm.settings import (
     SETTINGS,
     read_changed_lora_settings,
@@ -124,9 +127,10 @@ def build_engine_identity(
     """
     target = config.model_config
     load = config.load_config
+    loader = _read_fields(load, "load_format", "model_loader_extra_config", "ignore_patterns")
     parts = layout | {
-        "model": _collect_model_identity_fields(target),
-        "load": _read_fields(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
+        "model": _collect_model_identity_fields(target, surveys),
+        "load": loader | respell_loader_flags(config),
         "cache": _read_fields(
             config.cache_config,
             "cache_dtype",
@@ -144,6 +148,8 @@ def build_engine_identity(
         # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
+    if has_draft_model(config) and "tp_size" not in layout["layout"]:  # the option `shards`
+        parts["draft"].pop("draft_tensor_parallel_size", None)
     parts |= describe_settings_and_layers(config, layout, surveys)
     return Identity(
         model or get_model_name(target),
@@ -176,7 +182,12 @@ def describe_settings_and_layers(
         {name: value for name, value in each.items() if SETTINGS.may_change_kv(name, traits)}
         for each in [survey.settings for survey in surveys] or [read_changed_settings(config)]
     ]
-    parts = {"settings": _merge_ranks(settings)} if any(settings) else {}
+    by_rank: dict[str, list[Any]] = {
+        "settings": settings,
+        "families": [survey.families for survey in surveys],
+        "quantized_kv": [survey.quantized_kv for survey in surveys],
+    }
+    parts = {name: _merge_ranks(values) for name, values in by_rank.items() if any(values)}
     if not layers:
         return parts
     # vLLM omits this field if engines of other tensor-parallel sizes share the chunks.
@@ -184,9 +195,17 @@ def describe_settings_and_layers(
     ranks = [survey.describe_layers(with_heads=not is_portable) for survey in surveys]
     log.info("pinfold: KV cache layers: %s", _summarize_layers(ranks))
     default_backends = _list_default_backends(config)
-    if traits or any(layer["backend"] not in default_backends for layer in layers):
+    has_own_backend = any(layer["backend"] not in default_backends for layer in layers)
+    if traits or has_own_backend or any(_has_own_type(config, layer) for layer in layers):
         parts["layers"] = hash_json_value(_merge_ranks(ranks))
     return parts
+
+
+def _has_own_type(config: Any, layer: dict[str, Any]) -> bool:
+    """Return whether neither the flags nor `Survey.quantized_kv` give the type of a layer's KV."""
+    dtype = layer.get("dtype")
+    from_flags = str(config.model_config.dtype), f"torch.{config.cache_config.cache_dtype}"
+    return dtype not in (None, *from_flags) and not list_quantized_types([dtype])
 
 
 def _merge_ranks(values: list[Any]) -> Any:
@@ -232,10 +251,9 @@ def _identify_weights(config: Any, model: Any, load: Any) -> Weights:
     )
 
 
-def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
-    fields = extract_model_config_fields(model.hf_config)
-    # With LongRoPE, the maximum model length selects the frequencies.
-    by_length = ["max_model_len"] if "long_factor" in str(fields) else []
+def _collect_model_identity_fields(model: Any, surveys: Sequence[Survey] = ()) -> dict[str, Any]:
+    typed = extract_model_config_fields(model.hf_config)
+    fields = _merge_ranks([choose_config(typed, survey.config) for survey in surveys] or [typed])
     multimodal = (
         "mm_processor_kwargs",
         "media_io_kwargs",
@@ -245,6 +263,7 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
     )
     return (
         {"config": fields}
+        | _describe_rotary_length(model, json.dumps(fields))
         | _read_fields(model.multimodal_config, *multimodal)
         | _read_fields(
             model,
@@ -256,9 +275,26 @@ def _collect_model_identity_fields(model: Any) -> dict[str, Any]:
             "code_revision",
             "disable_sliding_window",
             "runner_type",
-            *by_length,
         )
     )
+
+
+def _describe_rotary_length(model: Any, config_text: str) -> dict[str, Any]:
+    """Return the context length if it selects the rotary frequencies."""
+    require_vllm_attributes(model, "original_max_model_len", "using_transformers_backend")
+    length = {"max_model_len": model.max_model_len}
+    # With a length of -1, the model is built for its full context, which vLLM then shortens.
+    origin = {"is_length_fitted": model.original_max_model_len == -1}
+    if "long_factor" in config_text:
+        # LongRoPE has one set of frequencies for all lengths beyond the original one.
+        originals = re.findall(r'"original_max_position_embeddings": (\d+)', config_text)
+        is_long = all(model.max_model_len > int(original) for original in originals)
+        return length if is_long else length | origin
+    if 'type": "dynamic"' in config_text:
+        # Otherwise, vLLM's dynamic scaling depends only on its factor.
+        if "max_trained_positions" in config_text or model.using_transformers_backend():
+            return length | origin
+    return {}
 
 
 def _collect_attention_identity_fields(config: Any) -> dict[str, Any]:

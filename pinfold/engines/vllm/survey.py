@@ -1,4 +1,4 @@
-"""Asks the workers of a starting engine what only they know: their layers and their settings."""
+"""Asks the workers of a starting engine what only they know: their model, layers and settings."""
 
 from __future__ import annotations
 
@@ -8,11 +8,19 @@ from importlib import import_module
 from math import gcd
 from typing import Any
 
-from attrs import frozen
+from attrs import Factory, frozen
 from vllm.model_executor.layers.attention import Attention
 from vllm.model_executor.layers.linear import QKVParallelLinear
+from vllm.platforms import current_platform
+from vllm.v1.worker.worker_base import WorkerBase
 
+from pinfold.engines.callers import list_calling_frames
 from pinfold.engines.identity import to_plain_data
+from pinfold.engines.identity.resolved import (
+    describe_device,
+    list_quantized_types,
+    read_loaded_config,
+)
 from pinfold.engines.vllm.compat import list_manager_params, map_layer_specs
 from pinfold.engines.vllm.guards import find_objects_under_construction
 from pinfold.engines.vllm.settings import SETTINGS, read_changed_settings
@@ -28,6 +36,12 @@ class Survey:
     """The KV spec and the attention backend of each layer."""
     replicas: list[int]
     """For each group, the number of consecutive ranks that have equal KV in all of its layers."""
+    config: dict[str, Any] = Factory(dict)
+    """The model's configuration after loading."""
+    families: dict[str, list[str]] = Factory(dict)
+    """The effects of the settings that count only for this model's family."""
+    quantized_kv: dict[str, Any] = Factory(dict)
+    """The real types of the KV and the device's architecture, if any of the KV is quantized."""
 
     def describe_layers(self, *, with_heads: bool) -> dict[str, Any]:
         """Without `with_heads`, omit the one field that depends on the tensor-parallel size."""
@@ -46,21 +60,65 @@ def survey_workers(groups: Sequence[Any]) -> list[Survey]:
     return []
 
 
+def repeats_an_earlier_rank(groups: Sequence[Any], rank: int) -> bool:
+    """Return whether an earlier rank has the calling worker's KV, in each of these groups."""
+    for frame in list_calling_frames(WorkerBase):
+        worker = frame.f_locals["self"]
+        if worker.vllm_config.parallel_config.pipeline_parallel_size > 1:
+            return False  # the other stages' layers count too, and only the scheduler knows them
+        counts = _count_group_replicas(worker, [group.group_id for group in groups])
+        return all(rank % count for count in counts)
+    return False
+
+
 def _survey_worker(worker: Any, groups: Sequence[int]) -> Survey:
     config = worker.vllm_config
     modules = config.compilation_config.static_forward_context
-    head_replicas = _find_head_replicas(worker)
     layers = {}
+    for number in groups:
+        group = worker.model_runner.kv_cache_config.kv_cache_groups[number]
+        for name, spec in map_layer_specs(group).items():
+            layers[name] = _describe_layer(modules.get(name), spec, list_manager_params(group))
+    models = [each for each in (worker.get_model(), worker.get_draft_model()) if each is not None]
+    return Survey(
+        read_changed_settings(config),
+        layers,
+        _count_group_replicas(worker, groups),
+        read_loaded_config(config.model_config, worker.get_model()),
+        SETTINGS.describe_families(models, config.model_config),
+        _describe_quantized_kv(worker, layers),
+    )
+
+
+def _describe_quantized_kv(worker: Any, layers: Mapping[str, Any]) -> dict[str, Any]:
+    """A spec calls every fp8 format uint8, and a checkpoint can quantize KV without any flag."""
+    config = worker.vllm_config
+    modules = config.compilation_config.static_forward_context
+    types = [config.cache_config.cache_dtype]
+    for name, layer in layers.items():
+        types += [layer.get("dtype"), *layer.get("dtypes", ())]
+        types.append(getattr(modules.get(name), "kv_cache_dtype", None))
+    if not (quantized := list_quantized_types(types)):
+        return {}
+    return {
+        "types": quantized,
+        "fp8": str(current_platform.fp8_dtype()),
+        "device": describe_device(current_platform, worker.model_runner.device.index or 0),
+    }
+
+
+def _count_group_replicas(worker: Any, groups: Sequence[int]) -> list[int]:
+    config = worker.vllm_config
+    modules = config.compilation_config.static_forward_context
+    head_replicas = _find_head_replicas(worker)
     replicas = []
     for number in groups:
         group = worker.model_runner.kv_cache_config.kv_cache_groups[number]
         counts = [config.parallel_config.tensor_parallel_size]
         for name, spec in map_layer_specs(group).items():
-            module = modules.get(name)
-            layers[name] = _describe_layer(module, spec, list_manager_params(group))
-            counts.append(_count_replicas(config, spec, head_replicas.get(module, 1)))
+            counts.append(_count_replicas(config, spec, head_replicas.get(modules.get(name), 1)))
         replicas.append(gcd(*counts))
-    return Survey(read_changed_settings(config), layers, replicas)
+    return replicas
 
 
 def _describe_layer(module: Any, spec: Any, params: Sequence[Any]) -> dict[str, Any]:
