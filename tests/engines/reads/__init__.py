@@ -1,0 +1,1 @@
+"""Checks the settings that pinfold calls neutral against the engines' source."""
