@@ -44,15 +44,26 @@ def make_eagle(folder, target, seed=3):
 
 
 def add_mtp_layer(model, seed=3):
-    """Add a multi-token prediction layer to a model of `MTP_SHAPE`."""
+    """Add a multi-token prediction layer to DeepSeek V3, or to a model of `MTP_SHAPE`."""
     import torch
     from safetensors.torch import load_file, save_file
 
     torch.manual_seed(seed)
     weights = load_file(model / "model.safetensors")
     [width] = weights["model.norm.weight"].shape
-    weights |= _copy_layer(weights, 1, "mtp.layers.0.")
-    weights["mtp.fc.weight"] = torch.randn(width, 2 * width) / width**0.5
-    for name in ("norm", "pre_fc_norm_hidden", "pre_fc_norm_embedding"):
-        weights[f"mtp.{name}.weight"] = torch.zeros(width)
+    projection = torch.randn(width, 2 * width) / width**0.5
+    config = json.loads((model / "config.json").read_text())
+    if config["model_type"] == "deepseek_v3":
+        prefix = f"model.layers.{config['num_hidden_layers']}."
+        weights |= _copy_layer(weights, 1, prefix)
+        weights[f"{prefix}eh_proj.weight"] = projection
+        weights[f"{prefix}embed_tokens.weight"] = weights["model.embed_tokens.weight"].clone()
+        weights[f"{prefix}shared_head.head.weight"] = weights["lm_head.weight"].clone()
+        for name in ("enorm", "hnorm", "shared_head.norm"):
+            weights[f"{prefix}{name}.weight"] = torch.ones(width)
+    else:
+        weights |= _copy_layer(weights, 1, "mtp.layers.0.")
+        weights["mtp.fc.weight"] = projection
+        for name in ("norm", "pre_fc_norm_hidden", "pre_fc_norm_embedding"):
+            weights[f"mtp.{name}.weight"] = torch.zeros(width)
     save_file(weights, model / "model.safetensors", {"format": "pt"})

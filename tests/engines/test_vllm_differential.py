@@ -16,6 +16,9 @@ Twenty more seeds draw two engines that differ in one flag or variable, some wit
 second must give the tokens of a reference with its own setting, and must hit if that is neutral.
 This must fail with the adapter of release 0.6.
 
+Four seeds run MLA with MTP on one and two ranks, which share through the option `shards`. They must
+fail if loads lose a layer.
+
 It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
@@ -28,9 +31,20 @@ import pytest
 
 from tests.compatibility.releases import extract_release
 from tests.engines.differential import References, Scenario, WrongAnswer
+from tests.engines.drafts import skip_without_speculation
 from tests.engines.helpers import SLOW, require_engine
-from tests.engines.patches import skip_self_test_of_shards, swap_two_shards, use_adapters_of
-from tests.engines.variations import draw_differing_engines, draw_equal_engines, draw_variation
+from tests.engines.patches import (
+    skip_layer_in_loads,
+    skip_self_test_of_shards,
+    swap_two_shards,
+    use_adapters_of,
+)
+from tests.engines.variations import (
+    draw_differing_engines,
+    draw_equal_engines,
+    draw_sharded_mtp,
+    draw_variation,
+)
 
 pytestmark = require_engine("vllm")
 CI_SEEDS = (8, 12, 60)
@@ -71,6 +85,22 @@ def test_engine_with_another_setting_misses_or_gives_its_own_tokens(references, 
     scenario = Scenario(seed, draw_differing_engines(seed, not IS_NEWEST), references)
     scenario.run(tmp_path / "cluster")
     print(f"seed {seed}: {scenario.counts}")
+
+
+@pytest.mark.parametrize("seed", list_seeds(4, in_ci=()))
+def test_mla_with_mtp_shares_across_parallel_sizes(references, seed, tmp_path):
+    skip_without_speculation()
+    scenario = Scenario(seed, draw_sharded_mtp(seed), references)
+    scenario.run(tmp_path / "cluster")
+    print(f"seed {seed}: {scenario.counts}")
+
+
+@SLOW
+def test_mtp_scenario_detects_a_lost_layer(references, tmp_path):
+    skip_without_speculation()
+    patches = (partial(skip_layer_in_loads, 0),)
+    with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
+        Scenario(0, draw_sharded_mtp(0), references, patches=patches).run(tmp_path / "cluster")
 
 
 @SLOW

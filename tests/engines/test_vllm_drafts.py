@@ -10,6 +10,7 @@ from tests.engines.drafts import MTP, MTP_SHAPE, add_mtp_layer, make_eagle, skip
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import ALWAYS_LOAD, SLOW, make_model, require_engine
 from tests.engines.patches import skip_last_layer_in_loads
+from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MORE_MODELS
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(1, 900)
@@ -56,3 +57,23 @@ def test_proposals_show_a_lost_draft_layer(cluster, tmp_path):
         loaded = llm.ask_with_proposals(PROMPT)
     assert loaded["tokens"] == computed["tokens"]
     assert loaded["proposals"] != computed["proposals"]
+
+
+@SLOW
+def test_mla_with_mtp_proposes_equally_across_parallel_sizes(cluster, tmp_path):
+    skip_without_speculation()
+    model = make_model(tmp_path / "model", **MORE_MODELS["mla with MTP"])
+    add_mtp_layer(model)
+    extra = ALWAYS_LOAD | {"shards": 1}
+
+    def ask(**options):
+        options |= ENGINE_OPTIONS["mla"] | {"speculative_config": MTP}
+        with start_engine(model, cluster.endpoint, extra, **options) as llm:
+            return llm.ask_with_proposals(PROMPT, tokens=32)
+
+    computed = ask(**LAYOUTS["tensor parallel"])
+    loaded = ask()
+    assert computed["cached"] == 0
+    assert loaded["cached"] >= 512
+    assert select_output(loaded) == select_output(computed)
+    assert ask(patches=[skip_last_layer_in_loads])["proposals"] != computed["proposals"]

@@ -16,6 +16,7 @@ MODELS = {
 MORE_MODELS = {
     "recurrent with strong states": {"family": "Qwen3Next", "recurrent_gain": 5},
     "recurrent with MTP": MTP_SHAPE,
+    "mla with MTP": {"family": "DeepseekV3"},
     "recurrent with one KV head": {"family": "Qwen3Next", "num_key_value_heads": 1},
 }
 """Variants of the family that their name starts with."""
@@ -181,6 +182,14 @@ def draw_differing_engines(seed, can_speculate=True):
     flags = {"async_scheduling": rng.random() < 0.5} if task == "text" else {}
     second = EngineChoice(layout, flags, setting=rng.choice(settings))
     return Variation(model, (EngineChoice(layout, flags), second), task)
+
+
+def draw_sharded_mtp(seed):
+    """MLA with MTP on one and two ranks. Two consecutive seeds cover both directions."""
+    # On a CPU, MLA has no chunked prefill. With MTP, vLLM then never schedules a longer prompt.
+    flags = {"max_num_batched_tokens": 1_024}
+    engines = EngineChoice("one worker", flags), EngineChoice("tensor parallel", flags)
+    return Variation("mla with MTP", engines[::-1] if seed % 2 else engines, "mtp", {"shards": 1})
 
 
 def _draw_flags(rng, task, family):

@@ -148,7 +148,8 @@ def build_engine_identity(
         # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
-    if has_draft_model(config) and "tp_size" not in layout["layout"]:  # the option `shards`
+    has_shards_option = "shards" in layout and "tp_size" not in layout["layout"]
+    if has_shards_option and has_draft_model(config):
         parts["draft"].pop("draft_tensor_parallel_size", None)
     parts |= describe_settings_and_layers(config, layout, surveys)
     return Identity(

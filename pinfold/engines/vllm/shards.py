@@ -35,6 +35,15 @@ def is_quantized_while_loading(model: Any) -> bool:
     return bool(model.quantization) and model.model_arch_config.quantization_config is None
 
 
+def _is_mla_with_mtp(config: Any) -> bool:
+    """Every rank then has the whole KV of the draft layers, as of the model's own."""
+    speculative = config.speculative_config
+    if speculative.method != "mtp" or not config.model_config.use_mla:
+        return False
+    draft = speculative.draft_model_config
+    return bool(draft.use_mla) and not is_quantized_while_loading(draft)
+
+
 def check_engine_can_be_sharded(config: Any, shards: Any, *, uses_pool: bool) -> None:
     """Raise ValueError unless the engine's KV is the same at every tensor-parallel size."""
     model = config.model_config
@@ -47,7 +56,7 @@ def check_engine_can_be_sharded(config: Any, shards: Any, *, uses_pool: bool) ->
         _refuse("pipeline parallelism")
     if has_context_parallelism(config):
         _refuse("context parallelism")
-    if has_draft_model(config):
+    if has_draft_model(config) and not _is_mla_with_mtp(config):
         _refuse(f"the draft model of the speculative method {config.speculative_config.method}")
     if is_quantized_while_loading(model):
         _refuse("quantization during loading, whose scales depend on the tensor-parallel size")
