@@ -1,5 +1,6 @@
 """Functions that tests run inside an engine's process, with `Engine.run`."""
 
+import os
 from types import SimpleNamespace
 
 
@@ -63,3 +64,15 @@ def update_as_a_trainer(engine, folder):
 def set_fetch_time(engine, seconds):
     last_rank = engine.core.vllm_config.parallel_config.world_size - 1
     engine.llm.collective_rpc("set_fetch_time", args=(seconds, last_rank))
+
+
+def measure_store_windows(engine):
+    return engine.llm.collective_rpc(measure_store_window)
+
+
+def measure_store_window(_):
+    """Return the size of the window's memory file, in chunks."""
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    worker = get_kv_transfer_group()._worker
+    return os.fstat(worker._store_window.descriptor).st_size // worker._downloader.row_bytes

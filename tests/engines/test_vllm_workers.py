@@ -13,8 +13,8 @@ from tests.engines.helpers import (
     make_model,
     require_engine,
 )
-from tests.engines.probes import change_one_weight, reset_prefix_cache_twice
-from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS
+from tests.engines.probes import change_one_weight, measure_store_windows, reset_prefix_cache_twice
+from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MODELS
 from tests.support.waiting import Stopwatch, wait_until
 
 pytestmark = require_engine("vllm")
@@ -147,8 +147,26 @@ def test_consumer_loads_but_stores_nothing(cluster, model, extra):
     with start_engine(model, "", kv_transfer_config=transfer) as llm:
         assert llm.check(make_prompt(1)) == 512
         answer = llm.ask(make_prompt(2), params={"do_remote_decode": True})
+        if not extra:
+            assert llm.run(measure_store_windows) == [1]
     assert not answer["params"], "a decode engine must not wait for its chunks"
     assert count_stored_bytes(cluster) == stored_bytes
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("family", "heads", "stores"),
+    [("mla", 4, [True, False]), ("full", 1, [True, False]), ("full", 2, [True, True])],
+    ids=["mla", "repeated head", "own heads"],
+)
+def test_rank_that_never_stores_keeps_one_row(cluster, tmp_path, family, heads, stores):
+    model = make_model(tmp_path / "model", **MODELS[family], num_key_value_heads=heads)
+    options = ENGINE_OPTIONS.get(family, {}) | LAYOUTS["tensor parallel"]
+    with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
+        assert [rows > 1 for rows in llm.run(measure_store_windows)] == stores
+        llm.ask(make_prompt(1))
+        assert llm.reset("plain")
+        assert llm.check(make_prompt(1)) == 512
 
 
 @SLOW
