@@ -43,7 +43,6 @@ SIMULATED_ENGINE = ENGINE | {
     "max_model_len": 16_384,
     "max_num_batched_tokens": 8_192,
     "max_num_seqs": 16,
-    "enable_extensible_kv_cache": False,
     "gpu_memory_utilization": 0.5,
     "disable_log_stats": False,
 }
@@ -95,6 +94,7 @@ def serve_prompt_twice(model, can_pin=True, **options):
         "cached": cached,
         "operations": {"store": operations[0], "load": operations[-1]},
         "blocks": core.vllm_config.cache_config.num_gpu_blocks,
+        "is_extensible": core.vllm_config.cache_config.enable_extensible_kv_cache,
         "peak_bytes": llm.collective_rpc(read_peak_device_bytes),
         "contexts": llm.collective_rpc(stop_connector_and_list_contexts),
     }
@@ -113,6 +113,7 @@ class SimulatedEngine:
         self.device.install()
         self._llm = LLM(str(model), **SIMULATED_ENGINE | options)
         self._core = self._llm.llm_engine.engine_core.engine_core
+        self.is_extensible = self._core.vllm_config.cache_config.enable_extensible_kv_cache
 
     def ask(self, *prompts, tokens=2, is_cold=True):
         """Return the cached tokens of each prompt, after all stores have ended."""
@@ -155,6 +156,7 @@ def start_simulated_engine(model, **options):
 def repeat_long_prompt(model, prompt_tokens, **options):
     """Return the tokens of a repeated prompt that vLLM's own cache has, and that pinfold has."""
     engine = SimulatedEngine(model, **options)
+    assert engine.is_extensible, "vLLM has fallen back from its default start"
     prompt = make_prompt(1, prompt_tokens)
     assert engine.ask(prompt) == [0]
     [own] = engine.ask(prompt, is_cold=False)

@@ -57,6 +57,7 @@ def test_each_rank_hits_with_one_context_and_no_device_memory(
     result, log = serve_prompt_twice(tmp_path, shape, kv_transfer_config=transfer, **options)
     assert log.count("pinfold: the self-test passed") == ranks
     assert "cannot pin" not in log
+    assert result["is_extensible"], "vLLM has fallen back from its default start"
     assert result["cached"] == [0, 512]
     assert result["contexts"] == [[rank] for rank in range(ranks)]
     # With one rank, the scheduler runs in the worker's process.
@@ -67,6 +68,15 @@ def test_each_rank_hits_with_one_context_and_no_device_memory(
     assert reference["blocks"] == result["blocks"]
     for peak, reference_peak in zip(result["peak_bytes"], reference["peak_bytes"], strict=True):
         assert peak <= reference_peak
+
+
+def test_engine_hits_with_a_kv_cache_of_fixed_size(tmp_path, empty_tenant_options):
+    """vLLM then creates the connector before its warm-up, instead of after it."""
+    transfer = make_kv_transfer_config(**empty_tenant_options)
+    result, _ = serve_prompt_twice(
+        tmp_path, {}, kv_transfer_config=transfer, enable_extensible_kv_cache=False
+    )
+    assert result["cached"] == [0, 512]
 
 
 def test_chunk_takes_at_most_four_copies_launches_and_waits(tmp_path, cluster):
