@@ -32,12 +32,17 @@ PROMPT = make_prompt(1)
 
 def read_transfer_config_from_guide(role, endpoint):
     guide = (ROOT / "docs" / "engines" / "vllm.md").read_text(encoding="utf-8")
-    configs = re.findall(r"'(\{\"kv_connector\": \"MultiConnector\".*?)'", guide, re.DOTALL)
-    [config] = [each for each in map(json.loads, configs) if each["kv_role"] == role]
-    nixl, ours = config["kv_connector_extra_config"]["connectors"]
+    section = guide.partition("### With NIXL")[2].partition("###")[0]
+    producer, consumer = map(json.loads, re.findall(r"'(\{.*?)'", section, re.DOTALL))
+    if role == "decode":
+        return consumer | {"kv_buffer_device": "cpu"}
+    nixl, ours = producer["kv_connector_extra_config"]["connectors"]
     nixl["kv_buffer_device"] = "cpu"
     ours["kv_connector_extra_config"] = {"endpoint": endpoint, "handoff_wait": "1h"} | ALWAYS_LOAD
-    return config
+    if role == "decode with pinfold":
+        for config in (producer, nixl, ours):
+            config["kv_role"] = "kv_consumer"
+    return producer
 
 
 def start_role(role, model, endpoint, **options):
@@ -64,15 +69,16 @@ def decode(engine, prompt, params):
     return engine.run_steps(None)[request]
 
 
+@pytest.mark.parametrize("role", ["decode", "decode with pinfold"])
 @pytest.mark.parametrize("family", ["full", "recurrent"])
-def test_nixl_transfers_without_delay_and_prefill_reuses_the_cache(cluster, tmp_path, family):
+def test_nixl_transfers_without_delay_and_prefill_reuses_the_cache(cluster, tmp_path, family, role):
     model = make_model(tmp_path / "model", **MODELS[family])
     options = ENGINE_OPTIONS.get(family, {})
     with start_engine(model, "", None, OVER_LOOPBACK, kv_transfer_config=None, **options) as llm:
         expected = llm.ask(PROMPT)["tokens"]
     with (
-        start_role("kv_producer", model, cluster.endpoint, **options) as producer,
-        start_role("kv_consumer", model, cluster.endpoint, **options) as consumer,
+        start_role("prefill", model, cluster.endpoint, **options) as producer,
+        start_role(role, model, cluster.endpoint, **options) as consumer,
         connect(cluster.endpoint) as cache,
     ):
         # The producer stores nothing, so the chunks of its hand-off never arrive.
@@ -94,4 +100,5 @@ def test_nixl_transfers_without_delay_and_prefill_reuses_the_cache(cluster, tmp_
 
         assert consumer.reset("plain")
         direct = consumer.ask(PROMPT)
-        assert (direct["cached"], direct["tokens"]) == (second["cached"], expected)
+        cached = 0 if role == "decode" else second["cached"]
+        assert (direct["cached"], direct["tokens"]) == (cached, expected)
