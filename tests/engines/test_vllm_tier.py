@@ -302,7 +302,7 @@ def test_connector_builds_identity_from_real_vllm_config(model, tmp_path, monkey
         compute_model_identity_string(),
         compute_identity_with_draft_model(1),
         compute_identity_with_draft_model(2),
-        compute_model_identity_string(load_format="safetensors"),
+        compute_model_identity_string(load_format="pt"),
         compute_model_identity_string(quantization="fp8"),
     ]
     names += [
