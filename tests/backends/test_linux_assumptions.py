@@ -33,6 +33,7 @@ def test_unsupported_fallocate_is_not_emulated(tmp_path, monkeypatch):
 @pytest.mark.own_process
 def test_slab_is_left_out_of_core_dumps():
     with closing(DramTier(4)) as tier:
+        tier._prefault_thread.join()  # while it runs, it has a mapping of its own
         reader = map_slab(tier)
         mappings = list_mappings(os.fstat(tier.shared_fd).st_ino)
         assert (len(mappings), reader.slots) == (2, 4)
