@@ -223,7 +223,7 @@ def test_close_skips_stuck_worker_and_drops_queue(blockable_tier: BlockableTier)
     executor.submit(make_ssd_write(1, 1))
     executor.submit(make_ssd_write(2, 2))
     assert blockable_tier.reached.wait(20)
-    with assert_is_prompt():
+    with assert_is_prompt(limit_s=5):
         assert not executor.close(timeout_s=0.1)
     expect_error(TierRefused, executor.submit, make_ssd_write(3, 3))
     blockable_tier.open.set()

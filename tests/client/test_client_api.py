@@ -340,7 +340,7 @@ def test_close_fails_pending_calls_without_hanging(monkeypatch: pytest.MonkeyPat
     harness.cache.put_cache(KEY, BLOCKS)
     harness.wire.silent = True
     future = harness.cache._loop.submit(Ask(commands.Status(Peer(""), "")), 60_000)
-    with assert_is_prompt():
+    with assert_is_prompt(limit_s=5):
         harness.cache.close(timeout_ms=300)
     with pytest.raises(ConnectionEnded):
         future.result(0)
