@@ -25,6 +25,7 @@ from pinfold.core.commands import Evict, Pin
 from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
+from pinfold.engines.batching import UNKNOWN_SOURCE, Batcher, ShardInfo
 from pinfold.engines.data_path import describe_data_path, log_data_path
 from pinfold.engines.health import Health as Health
 from pinfold.engines.outage import KnownChunks
@@ -58,6 +59,8 @@ GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Refusal reasons of an eviction that mean that the group is already gone or being evicted."""
 BLOCK_BYTES: Final = 32 * 2**20
 """Larger buffers are split, because a block must fit into one transport frame."""
+LOADS_MAX: Final = 64
+"""The most submitted loads that take turns. Their threads only wait for their batches."""
 LOG: Final = logging.getLogger(__name__)
 
 
@@ -75,8 +78,8 @@ class Chunks:
 
     `endpoint` is the directory's address. `tier` receives new chunks: "dram" or "ssd". `keep`
     limits the bytes pinned for waiting requests; an unpinned chunk may be evicted before it is
-    loaded. `threads` is the number of concurrent loads, and of concurrent stores. `label` is a
-    model name under which `--model` finds the stored chunks, in addition to `Key.model`. `log`
+    loaded. `threads` is the number of batches that load at once, and of concurrent stores.
+    `label` is a model name under which `--model` finds the stored chunks, beside `Key.model`. `log`
     receives outage warnings. If `endpoint` is a cell list, `cell` names the home cell.
     Connections that share a `health` log each outage only once.
     """
@@ -111,7 +114,8 @@ class Chunks:
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._known = KnownChunks(self._cache)
         self._threads = ThreadPoolExecutor(threads, "pinfold")
-        self._load_threads = ThreadPoolExecutor(threads, "pinfold-load")
+        self._load_threads = ThreadPoolExecutor(LOADS_MAX, "pinfold-load")
+        self._batcher = Batcher(threads, self._cache.config.timeout_ms)
         self.answered_keys = 0
         """The number of keys that lookups have resolved. It shows that a queue makes progress."""
         self._lock = Lock()  # guards the attributes below
@@ -407,10 +411,18 @@ class Chunks:
                 self._unreleased.discard(finished)
 
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
-        """Store chunks, and return which are in the cache now.
+        """Store any number of chunks in batches, and return which are in the cache now.
 
         Linked chunks are stored in runs. The buffers must not change during the call.
         """
+        sources = list(chunks)
+        shards = [ShardInfo(_count_bytes(buffers), key.model_revision) for key, buffers in sources]
+        return self._batcher.store(
+            shards, lambda batch: self.store_batch([sources[index] for index in batch])
+        )
+
+    def store_batch(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[CallFailed | None]:
+        """Like `store`, in one call with one timeout. Return each chunk's failure, or None."""
         with self.measure_time("store"):
             groups = [(key, split_buffers_into_blocks(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
@@ -433,7 +445,10 @@ class Chunks:
         if any(outcome != "stored" for outcome in outcomes):
             with self._lock:
                 self._new_tails.clear()
-        return [outcome in ("stored", "existed") for outcome in outcomes]
+        return [
+            result if isinstance(result, CallFailed) and outcome != "existed" else None
+            for result, outcome in zip(results, outcomes, strict=True)
+        ]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
         """Store only the chunks that are not cached yet, and return which are in the cache now.
@@ -452,8 +467,27 @@ class Chunks:
     def load(self, chunks: Iterable[tuple[Key, Any]], timeout_ms: int = 0) -> list[bool]:
         """Load each chunk into a buffer or a list of buffers, and return which were verified.
 
-        No buffer is written after this method returns. `timeout_ms` overrides the option `timeout`.
+        The chunks load in parallel batches, each of which has the option `timeout`, or else
+        `timeout_ms` if given. No buffer is written after this method returns.
         """
+        targets = list(chunks)
+        # Each rank has a revision of its own.
+        shards = [
+            ShardInfo(_count_bytes(target), key.model_revision, self._find_source(key))
+            for key, target in targets
+        ]
+        return self._batcher.load(
+            shards, lambda batch: self.load_batch([targets[index] for index in batch], timeout_ms)
+        )
+
+    def _find_source(self, key: Key) -> str:
+        route = self._known.get_route(group_id(key))
+        return describe_source(route) if route else UNKNOWN_SOURCE
+
+    def load_batch(
+        self, chunks: Iterable[tuple[Key, Any]], timeout_ms: int = 0
+    ) -> list[CallFailed | None]:
+        """Like `load`, in one call in this thread. Return each chunk's failure, or None."""
         with self.measure_time("load"):
             results = self._known.load(
                 [
@@ -470,7 +504,7 @@ class Chunks:
         self.count_outcomes(
             each.refusal.reason if isinstance(each, CallFailed) else "loaded" for each in results
         )
-        return [not isinstance(each, CallFailed) for each in results]
+        return [each if isinstance(each, CallFailed) else None for each in results]
 
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
         """Evict chunks with their runs, and return which are gone. Pinned runs stay."""
@@ -523,12 +557,14 @@ class Chunks:
         return spent
 
     def close(self) -> None:
-        """Wait for transfers in flight and disconnect.
+        """Wait for the batches in flight and disconnect.
 
         The engine's memory is not accessed afterwards.
         """
+        self._batcher.stop()
         self._load_threads.shutdown(wait=True, cancel_futures=True)
         self._threads.shutdown(wait=True, cancel_futures=True)
+        self._batcher.close()
         self._cache.close()
 
 
@@ -543,6 +579,13 @@ def describe_source(route: Route) -> str:
 
 def _compute_timeout_ms(key_count: int) -> int:
     return LOOKUP_MS + int(KEY_MS * key_count)
+
+
+def _count_bytes(buffers: Any) -> int:
+    """Return the size of a buffer or tensor, or of a sequence of them."""
+    if isinstance(buffers, list | tuple):
+        return sum(map(_count_bytes, buffers))
+    return int(buffers.nbytes if hasattr(buffers, "nbytes") else memoryview(buffers).nbytes)
 
 
 def count_chunk_blocks(*sizes_bytes: int) -> int:

@@ -47,6 +47,9 @@ class KnownChunks:
             while len(self._routes) > self._cache.config.routes_max:
                 self._routes.popitem(last=False)
 
+    def get_route(self, group: GroupId) -> Route | None:
+        return self._routes.get(group)
+
     def find_during_outage(self, groups: Sequence[GroupId]) -> list[Route | None] | None:
         """Return the known route of each group, or None if the caller should ask the directory."""
         if not self.is_directory_down or self._cache.config.degradation is Degradation.REFUSE:
@@ -56,7 +59,7 @@ class KnownChunks:
 
     def on_lookup_failed(self, failed: CallFailed) -> None:
         """Start an outage if the directory has not responded. It lasts until a probe succeeds."""
-        if _is_unanswered(failed):
+        if is_unanswered(failed):
             self._start_probing(is_down=True)
 
     def load(
@@ -71,7 +74,7 @@ class KnownChunks:
         results = self._cache._run_requests(requests, timeout_ms)
         routes = [result.route if isinstance(result, GotGroup) else None for result in results]
         self.update([op.group for op in ops], routes)
-        if any(isinstance(result, CallFailed) and _is_unanswered(result) for result in results):
+        if any(isinstance(result, CallFailed) and is_unanswered(result) for result in results):
             self._start_probing(is_down=False)  # the silent server may be a node
         return results
 
@@ -89,7 +92,7 @@ class KnownChunks:
                     self._cache.locate(PROBE_GROUPS, touch=False, timeout_ms=PROBE_MS)
                     break
                 except CallFailed as failed:
-                    if not _is_unanswered(failed):
+                    if not is_unanswered(failed):
                         break
                 self.is_directory_down = True
                 time.sleep(PROBE_PAUSE_S)
@@ -97,5 +100,5 @@ class KnownChunks:
             self._is_probing = self.is_directory_down = False
 
 
-def _is_unanswered(failed: CallFailed) -> bool:
+def is_unanswered(failed: CallFailed) -> bool:
     return failed.refusal.reason in {*UNREACHABLE_REASONS, "Degraded"}

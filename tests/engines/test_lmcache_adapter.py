@@ -5,16 +5,22 @@ from __future__ import annotations
 import os
 import select
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import compress
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from hypothesis import given, settings
 
 from pinfold.embed.local import LocalCache
+from pinfold.engines import batching
+from pinfold.engines.chunks import LOADS_MAX
 from tests.engines.helpers import require_engine
+from tests.support import shard_faults
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.waiting import WAIT_S, Stopwatch, wait_until
 
@@ -314,3 +320,53 @@ def test_lmcache_logs_its_data_path(server, adapter, caplog, monkeypatch):
     monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
     server(revision="v1")
     wait_until(lambda: "loads from it use shared memory" in caplog.text, "the path is logged")
+
+
+def make_prompt_keys(chunks, ranks):
+    """Return a new prompt's keys rank after rank, as LMCache passes them to a load."""
+    hashes = [os.urandom(32) for _ in range(chunks)]
+    return [ObjectKey(chunk, "m", rank) for rank in range(ranks) for chunk in hashes]
+
+
+@pytest.mark.parametrize("layout", ["", "serialized"])
+def test_lmcache_is_told_only_of_shards_that_arrived(adapter, layout):
+    chunks = 4
+    ranks = 3
+
+    def sort_by_chunk(values):
+        return [values[rank * chunks + chunk] for chunk in range(chunks) for rank in range(ranks)]
+
+    @settings(max_examples=25)
+    @given(shard_faults.draw_faults(chunks * ranks))
+    def check(faults):
+        keys = make_prompt_keys(chunks, ranks)
+        sources = [make_memory_object() for _ in keys]
+        targets = [make_memory_object() for _ in keys]
+        present = [fault != shard_faults.MISSING for fault in faults]
+        store_chunks(server, list(compress(keys, present)), list(compress(sources, present)))
+        stored = read_memory_object_bytes(*sources)
+        cache.inject(stored, faults)
+        reported = load_chunks(server, keys, targets)
+        arrived = read_memory_object_bytes(*targets)
+        shard_faults.check_load(*map(sort_by_chunk, (faults, reported, stored, arrived)))
+
+    options = {"endpoint": "tcp://127.0.0.1:1", "layout": layout, "threads": 1}
+    with (
+        shard_faults.connect_engines_to_faulty_cache() as cache,
+        closing(adapter.PinfoldL2Adapter(options)) as server,
+    ):
+        check()
+
+
+def test_more_loads_than_threads_all_finish(server, monkeypatch):
+    monkeypatch.setattr(batching, "BATCH_BYTES_MAX", SIZE)
+    engine = server(threads=2)
+    keys = make_prompt_keys(2, ranks=2)
+    sources = [make_memory_object() for _ in keys]
+    store_chunks(engine, keys, sources)
+    loads = [[make_memory_object() for _ in keys] for _ in range(LOADS_MAX + 6)]
+    tasks = [engine.submit_load_task(keys, targets) for targets in loads]
+    wait_until(lambda: len(engine._load_jobs.results) == len(tasks), "all loads have ended")
+    for task, targets in zip(tasks, loads, strict=True):
+        assert all(bitmap_to_list(engine.query_load_result(task), keys))
+        assert read_memory_object_bytes(*targets) == read_memory_object_bytes(*sources)

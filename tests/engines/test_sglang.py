@@ -20,6 +20,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from hypothesis import given, settings
 
 from pinfold import connect
 from pinfold.core.ids import group_id
@@ -30,6 +31,7 @@ from tests.engines.helpers import (
     read_command_from_docs,
     require_engine,
 )
+from tests.support import shard_faults
 from tests.support.waiting import wait_until
 
 pytestmark = require_engine("sglang")
@@ -415,3 +417,81 @@ def test_sglang_logs_its_data_path(storage_factory, caplog):
     caplog.set_level("INFO", "pinfold.engines.sglang")
     storage_factory()
     wait_until(lambda: "loads from it use shared memory" in caplog.text, "the path is logged")
+
+
+def make_page_movers(storage, interface):
+    """Return a pool, and functions that store and load its pages through one of the interfaces."""
+    import torch
+    from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
+
+    pool = make_mamba_pool() if interface == "v2" else storage.mem_pool_host
+
+    def list_slots(pages):
+        return torch.cat([page * pool.page_size + torch.arange(pool.page_size) for page in pages])
+
+    def bind_v1(method):
+        return lambda keys, pages: method(keys, list_slots(pages))
+
+    def bind_v2(method):
+        return lambda keys, pages: method(
+            [PoolTransfer(PoolName.MAMBA, list_slots(pages), keys=keys)]
+        )["mamba"]
+
+    def store_copies(keys, pages):
+        return [storage.batch_set(keys, [pool.get_data_page(page * PAGE) for page in pages])]
+
+    def load_copies(keys, pages):
+        loaded = storage.batch_get(keys, [pool.get_dummy_flat_data_page() for _ in keys])
+        for page, content in zip(pages, loaded, strict=True):
+            if content is not None:
+                pool.set_from_flat_data_page(page * PAGE, content)
+        return [content is not None for content in loaded]
+
+    if interface == "v2":
+        storage.register_mem_host_pool_v2(pool, PoolName.MAMBA)
+        return pool, bind_v2(storage.batch_set_v2), bind_v2(storage.batch_get_v2)
+    if interface == "v1":
+        return pool, bind_v1(storage.batch_set_v1), bind_v1(storage.batch_get_v1)
+    return pool, store_copies, load_copies
+
+
+def read_pages(pool):
+    import torch
+
+    pages = [pool.get_data_page(page * pool.page_size) for page in range(PAGES)]
+    return [page.contiguous().view(torch.uint8).numpy().tobytes() for page in pages]
+
+
+def fill_pages_at_random(pool):
+    import torch
+
+    for page in range(PAGES):
+        like = pool.get_dummy_flat_data_page()
+        content = torch.frombuffer(bytearray(os.urandom(like.nbytes)), dtype=like.dtype)
+        pool.set_from_flat_data_page(page * pool.page_size, content)
+
+
+@pytest.mark.parametrize("interface", ["v1", "v2", "copies"])
+def test_sglang_is_told_only_of_pages_that_arrived(interface):
+    @settings(max_examples=25)
+    @given(shard_faults.draw_faults(PAGES))
+    def check(faults):
+        keys = [os.urandom(32).hex() for _ in faults]
+        present = [page for page, fault in enumerate(faults) if fault != shard_faults.MISSING]
+        fill_pages_at_random(pool)
+        stored = read_pages(pool)
+        if present:
+            assert all(store([keys[page] for page in present], present))
+        cache.inject(stored, faults)
+        fill_pages_at_random(pool)
+        reported = load(keys, range(PAGES))
+        shard_faults.check_load(faults, reported, stored, read_pages(pool))
+
+    with (
+        shard_faults.connect_engines_to_faulty_cache() as cache,
+        closing(
+            build_storage("tcp://127.0.0.1:1", interface_v1=int(interface != "copies"))
+        ) as storage,
+    ):
+        pool, store, load = make_page_movers(storage, interface)
+        check()

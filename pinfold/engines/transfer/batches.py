@@ -88,12 +88,12 @@ class BatchMover:
 
     def move(self, batch: Batch) -> Reply:
         """Load or store a batch. Its rows are not accessed afterwards."""
-        results = self._load(batch) if batch.is_load else self._store(batch)
+        failures = self._load(batch) if batch.is_load else self._store(batch)
         counts = self._chunks.take_counts()
         times_us = self._chunks.take_times_us()
-        return Reply(all(results), counts, times_us, take_all(self._health.results))
+        return Reply(not any(failures), counts, times_us, take_all(self._health.results))
 
-    def _load(self, batch: Batch) -> list[bool]:
+    def _load(self, batch: Batch) -> list[CallFailed | None]:
         targets = []
         routes = []
         for chunk, number, (start, stop), route, _ in batch.rows:
@@ -103,16 +103,16 @@ class BatchMover:
             if route is not None:
                 routes.append(unpack_route(route))
         self._chunks.add_routes(routes)
-        return self._chunks.load(targets, batch.timeout_ms)
+        return self._chunks.load_batch(targets, batch.timeout_ms)
 
-    def _store(self, batch: Batch) -> list[bool]:
+    def _store(self, batch: Batch) -> list[CallFailed | None]:
         sources = []
         for chunk, number, (start, stop), _, parent in batch.rows:
             key = batch.template.make_key(chunk, number)
             if parent is not None:
                 self._chunks.link([batch.template.make_key(parent, number), key])
             sources.append((key, [self._store_memory[start:stop]]))
-        return self._chunks.store(sources)
+        return self._chunks.store_batch(sources)
 
     def close(self) -> None:
         self._chunks.close()

@@ -6,19 +6,16 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from threading import Lock
-from typing import Any, Final
+from typing import Any
 
 from attrs import define, field
 
+from pinfold.engines.batching import BATCH_BYTES_MAX, BATCH_BYTES_MIN
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import BlockCopier
 from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, Transfers
 from pinfold.system.clock import monotonic
-
-BATCH_BYTES_MIN: Final = 4 * 2**20
-"""A smaller batch is not worth a thread of its own."""
-BATCH_BYTES_MAX: Final = 32 * 2**20
 
 
 def count_useful_rows(row_bytes: int, threads: int) -> int:
