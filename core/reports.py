@@ -142,7 +142,7 @@ class Heartbeat:
     that refuses writes hold guards.
     """
     evict: tuple[int, int] = added_field((0, 0))
-    """A stopping node's request for disk space to flush its memory to, as (request ID, slots)."""
+    """The node's request for disk space to flush its memory to, as (request ID, slots)."""
     greets_standbys: bool = added_field(False)
     """True if the node stays connected to the standbys, so that its absence there is a fault."""
     chunks_read: int = added_field(0)
@@ -151,6 +151,8 @@ class Heartbeat:
     """The copies that an embedding host has open views of. Eviction skips them."""
     memory_slots: int = added_field(-1)
     """While the node's disk refuses writes, the capacity of its other tiers. Otherwise -1."""
+    keeps_running: bool = added_field(False)
+    """True if `evict` is for `NodeConfig.write_behind`, so the node still takes new copies."""
 
 
 class Condition(IntEnum):

@@ -227,7 +227,17 @@ class StepContext:
                 del spares[copy.id]
                 self.state.slots[tier] = evolve(slots, spare=slots.spare - count)
         places = tuple([place if old.instance.tier == tier else old for old in copy.places])
+        if self.config.write_behind:
+            self._update_unwritten(copy.id, places)
         return self.set_copy_record(evolve(copy, places=places))
+
+    def _update_unwritten(self, copy_id: CopyId, places: tuple[Place, ...]) -> None:
+        complete = (Stage.VERIFIED, Stage.SPARE)
+        tiers = [place.instance.tier for place in places if place.stage in complete]
+        if tiers and self.state.spares.keys().isdisjoint(tiers):
+            self.state.unwritten.setdefault(copy_id)
+        else:
+            self.state.unwritten.pop(copy_id, None)
 
     def can_use_tier(self, spec: Spec, tier: Tier) -> bool:
         """Return whether this node has `tier` available and the group's tenant may use it."""

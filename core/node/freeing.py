@@ -242,7 +242,9 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     ctx.set_copy_record(
         evolve(copy, places=tuple([old for old in copy.places if old is not place]))
     )
-    state.moves.pop(op.copy, None)
+    move = state.moves.get(op.copy)
+    if move is not None and op.tier in (move.source, move.target):
+        del state.moves[op.copy]
     release_retired_instances_not_in_use(ctx, op.copy)
     if state.unwritable_tiers:
         report_if_only_file_is_left(ctx, op.copy)
@@ -319,7 +321,8 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
         return
     spare = find_spare_instance_of_copy(copy)
-    if place.stage is Stage.VERIFIED and spare is not None:
+    # Reverting is a move too, and a copy has only one at a time.
+    if place.stage is Stage.VERIFIED and spare is not None and copy_id not in ctx.state.moves:
         fall_back_to_spare_instance(ctx, copy, place, spare, bad=True)
         return
     if place.stage in (Stage.VERIFIED, Stage.SPARE):

@@ -131,6 +131,7 @@ def earliest_timer_deadline(state: NodeState) -> int | None:
 def on_tick(ctx: StepContext, _event: events.Tick) -> None:
     """Run the timers that are due. If none is, the tick has no effect."""
     freeing.retry_releases(ctx)
+    tiering.resume_write_behind(ctx)
     copy_jobs.run_copy_job_timers(ctx)
     if not ctx.state.fenced:
         io.scrub_next_copy(ctx)

@@ -311,6 +311,7 @@ def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False
             stalled=count_stalled_slots(ctx.state, link.shard),
             viewed=list_viewed_copies(ctx.state, link.shard),
             evict=ctx.state.eviction_request,
+            keeps_running=config.write_behind and state.flush_queue is None,
             memory_slots=count_memory_slots(state, config),
         ),
     )

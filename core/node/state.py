@@ -186,6 +186,8 @@ class NodeConfig:
     """Deprecated and ignored: a node accepts blocks of any size."""
     runs_in_memory: int = RUNS_IN_MEMORY
     """A run takes at most 1/N of the node's memory. 0 takes no runs, like an older node."""
+    write_behind: bool = False
+    """Give each copy in memory a spare file as soon as possible, and not only on shutdown."""
 
     def __attrs_post_init__(self) -> None:
         if not self.group_slots and self.tiers:
@@ -404,7 +406,7 @@ class LocalMove:
     target: Tier
     exempt: bool = False
     """True if the move does not count toward `local_moves_max`. That is the case when a spare
-    replaces a lost or corrupt instance, and when the node writes its memory to disk for shutdown.
+    replaces a lost or corrupt instance, and when the node flushes its memory to disk.
     """
     slots: int = 0
 
@@ -573,6 +575,8 @@ class NodeState:
     """The runs in shared stores that clients may read through this node, oldest first."""
     unwritable_tiers: tuple[Tier, ...] = soft(())
     """File tiers that refuse writes for now. Their copies are still read (see `writability.py`)."""
+    unwritten: OrderedDict[CopyId, None] = soft(OrderedDict)
+    """With `write_behind`, the verified copies without a complete file, newest last."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""

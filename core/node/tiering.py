@@ -12,6 +12,7 @@ becomes SPARE instead of RETIRING. A spare returns its slots, so it does not cou
 oldest spares are released as soon as their space is needed. Demoting a copy that still has a spare
 needs no write. On shutdown, a node writes spares for the copies that are only in memory.
 If they do not fit, it asks the directory to evict, which alone knows the holds and the order.
+With `write_behind`, it does both all the time.
 
 On a full node, writing a copy to a file displaces a spare, whose copy must later be written again.
 So the copy that has the spare is demoted instead, unless it is hot (`is_hot`).
@@ -92,6 +93,8 @@ def rebalance_tiers(ctx: StepContext, *, is_admitting: bool = False) -> None:
         return
     _start_promotions(ctx)
     start_demotions(ctx)
+    if state.unwritten:
+        _write_behind(ctx)
     if not state.moves:
         # Drop the queued promotions: no demotion is running, so space for them will not become
         # free.
@@ -123,11 +126,19 @@ def _can_start_move(ctx: StepContext) -> bool:
     config = ctx.config
     if state.fenced or state.flush_queue is not None or state.move_retry_at > ctx.now:
         return False
-    if len(state.moves) >= config.local_moves_max:
+    moves = _list_promotions_and_demotions(ctx)
+    if len(moves) >= config.local_moves_max:
         return False
-    return (
-        sum([move.slots for move in state.moves.values()]) * SLOT_BYTES < config.local_moves_bytes
-    )
+    return sum([move.slots for move in moves]) * SLOT_BYTES < config.local_moves_bytes
+
+
+def _list_promotions_and_demotions(ctx: StepContext) -> list[LocalMove]:
+    return [move for move in ctx.state.moves.values() if not _is_write_behind(ctx, move)]
+
+
+def _is_write_behind(ctx: StepContext, move: LocalMove) -> bool:
+    """Return whether a move only writes a spare, and so frees no memory."""
+    return move.exempt and move.copy in ctx.state.unwritten
 
 
 def start_demotions(ctx: StepContext) -> None:
@@ -175,6 +186,7 @@ def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
     """
     if ctx.state.flush_queue is None:
         restore_configured_tier_capacity(ctx)
+        resume_write_behind(ctx)
         ctx.state.flush_queue = list_memory_only_copies(ctx.state)
     else:
         ctx.ignore_event()
@@ -209,6 +221,33 @@ def is_flush_complete(state: NodeState) -> bool:
     return not state.flush_queue and not any(
         op.kind is OpKind.CLONE and is_local_move(op, op.copy) for op in state.ops.values()
     )
+
+
+def _write_behind(ctx: StepContext) -> None:
+    """Flush a batch of the newest copies that have no file, or ask for the space to do so.
+
+    One batch runs at a time, so the copies that arrive meanwhile share the next one's sync.
+    """
+    state = ctx.state
+    if state.move_retry_at > ctx.now or state.unwritable_tiers:
+        return
+    if any(op.kind is OpKind.CLONE and op.copy in state.unwritten for op in state.ops.values()):
+        return
+    batch = list[CopyId]()
+    batch_bytes = 0
+    for copy_id in islice(reversed(state.unwritten), MOVE_CANDIDATES_MAX):
+        slots = state.copies[copy_id].spec.slots
+        if batch_bytes < ctx.config.local_moves_bytes and slots <= _count_largest_file_slots(ctx):
+            batch.insert(0, copy_id)  # a flush starts at the end
+            batch_bytes += slots * SLOT_BYTES
+    _flush_to_disk(ctx, batch)
+    _request_eviction(ctx, batch)
+
+
+def resume_write_behind(ctx: StepContext) -> None:
+    """Let write-behind ask for space again, because the holds that denied it may have ended."""
+    if ctx.config.write_behind and ctx.state.flush_queue is None:
+        ctx.state.may_request_eviction = True
 
 
 def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
@@ -277,7 +316,7 @@ def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
     disk = ctx.config.tiers[-1]
     if disk.tier not in state.spares or disk.tier in state.lost_tiers + state.unwritable_tiers:
         return 0
-    largest = disk.slots - disk.header_slots - state.shortfall.get(disk.tier, 0)
+    largest = _count_largest_file_slots(ctx)
     budget = FLUSH_AHEAD_SLOTS - sum([move.slots for move in state.moves.values()])
     data = headers = 0
     for copy in filter(None, map(state.copies.get, islice(reversed(queue), MOVE_CANDIDATES_MAX))):
@@ -289,6 +328,11 @@ def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
     lacking = data + headers - disk.header_slots - _count_unoccupied_slots(ctx, disk.tier)
     # The directory counts only data, but its victims free their headers too.
     return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0
+
+
+def _count_largest_file_slots(ctx: StepContext) -> int:
+    disk = ctx.config.tiers[-1]
+    return disk.slots - disk.header_slots - ctx.state.shortfall.get(disk.tier, 0)
 
 
 def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
@@ -312,7 +356,8 @@ def _is_under_pressure(ctx: StepContext, tier_config: TierRoom) -> bool:
     out do not count, unless an order is waiting and all those moves are blocked.
     """
     state = ctx.state
-    leaving = sum([move.slots for move in state.moves.values() if move.source is tier_config.tier])
+    moves = _list_promotions_and_demotions(ctx)
+    leaving = sum([move.slots for move in moves if move.source is tier_config.tier])
     if state.admission_queue and not has_outgoing_move(state, tier_config.tier):
         leaving = 0
     staying = (
@@ -371,6 +416,8 @@ def _demote_coldest_copy(
     if not free:
         return False
     for copy_id in islice(state.lru[tier_config.tier], MOVE_CANDIDATES_MAX + len(state.moves)):
+        if _turn_write_behind_into_demotion(ctx, copy_id, slower[0].tier):
+            return True
         if (copy_id, tier_config.tier) in state.guard_counts:
             continue
         copy = state.copies[copy_id]
@@ -378,6 +425,10 @@ def _demote_coldest_copy(
         spare = find_spare_instance_of_copy(copy)
         if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
+        # With write-behind every copy has a spare, so reverting would leave a middle tier empty.
+        if ctx.config.write_behind and slower[0].slab:
+            if _start_local_move(ctx, copy, place, slower[0].tier):
+                return True
         if spare is not None and spare.instance.tier in state.unwritable_tiers:
             continue
         if spare is not None:
@@ -392,6 +443,17 @@ def _demote_coldest_copy(
     return False
 
 
+def _turn_write_behind_into_demotion(ctx: StepContext, copy_id: CopyId, target: Tier) -> bool:
+    """Let a cold copy leave memory when its running write ends, so that no hotter one has to."""
+    move = ctx.state.moves.get(copy_id)
+    if move is None or move.target is not target or not _is_write_behind(ctx, move):
+        return False
+    if is_copy_locked_in_its_tier(ctx.state, copy_id):
+        return False
+    ctx.state.moves[copy_id] = evolve(move, exempt=False)
+    return True
+
+
 def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, slots: int) -> bool:
     """Revert the copy whose spare a write of `slots` to `tier` would displace, unless it is hot.
 
@@ -402,7 +464,8 @@ def _demote_instead_of_losing_spare(ctx: StepContext, source: Tier, tier: Tier, 
         return False
     for copy_id in islice(state.spares[tier], MOVE_CANDIDATES_MAX):
         copy = state.copies[copy_id]
-        if is_hot(state, copy):
+        # Write-behind would at once write a hot copy's file again.
+        if is_hot(state, copy) and not ctx.config.write_behind:
             return False
         place = find_instance_in_tier(copy, source)
         spare = find_spare_instance_of_copy(copy)
@@ -567,8 +630,7 @@ def _start_promotions(ctx: StepContext) -> None:
     while state.promotions and not state.admission_queue and _can_start_move(ctx):
         copy_id, (tier, _) = next(iter(state.promotions.items()))
         copy = state.copies.get(copy_id)
-        if copy is not None and copy.condition is Condition.VERIFIED and len(copy.places) == 1:
-            place = copy.places[0]
+        if copy is not None and (place := _find_instance_to_promote(ctx, copy)):
             tier_order = [tier_config.tier for tier_config in ctx.config.tiers]
             is_slower = tier_order.index(place.instance.tier) > tier_order.index(tier)
             if (
@@ -578,6 +640,14 @@ def _start_promotions(ctx: StepContext) -> None:
             ):
                 return
         del state.promotions[copy_id]
+
+
+def _find_instance_to_promote(ctx: StepContext, copy: Copy) -> Place | None:
+    """Return a verified copy's only instance. With write-behind, its spare does not count."""
+    places = list(copy.places)
+    if ctx.config.write_behind:
+        places = [place for place in places if place.stage is not Stage.SPARE]
+    return places[0] if copy.condition is Condition.VERIFIED and len(places) == 1 else None
 
 
 def _start_local_move(
@@ -612,10 +682,11 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
     target = find_instance_in_tier(copy, move.target)
     if source is None or target is None:
         raise InvariantViolation("USE-1", f"an instance of {copy.id} was released during its clone")
+    is_flush = ctx.state.flush_queue is not None or _is_write_behind(ctx, move)
     if copy.condition is Condition.VERIFIED and target.stage is Stage.FILLING:
         if event.manifest != copy.manifest:
             _abort_local_move(ctx, copy, target)
-        elif ctx.state.flush_queue is not None and move.target in ctx.state.spares:
+        elif is_flush and move.target in ctx.state.spares:
             _keep_instance_as_spare(ctx, copy, target)
         elif source.stage is Stage.VERIFIED and is_copy_locked_in_its_tier(ctx.state, copy.id):
             _abort_local_move(ctx, copy, target)

@@ -74,8 +74,8 @@ class LocalCache(Connection):
     """An in-process cache with all the methods of `Connection`. It needs no server.
 
     - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
-    - `path`: the folder of the SSD tier, which needs the extras `lmdb` and `tiers`. Reopening it
-      restores the cache.
+    - `path`: the folder of the SSD tier, which needs the extras `lmdb` and `tiers`. Each group is
+      written there in the background, so `ssd` bounds the cache. Reopening it restores the cache.
     - `device`: the torch device of the HBM tier. `"cuda"` is the calling thread's current device.
     - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.
     - `open_disk`: builds the disk tier for a folder. Pass a factory to use a custom tier.
@@ -295,7 +295,9 @@ class _LocalWire(_InMemoryTransport):
         config = settings.node_config(NODE)
         # This cache runs in the caller's process, where HBM is faster than DRAM, so put HBM first.
         sorted_tiers = tuple(sorted(config.tiers, key=lambda capacity: capacity.tier))
-        config = evolve(config, directories=(DIRECTORY,), tiers=sorted_tiers)
+        # Python runs no exit hook after SIGTERM, so the flush at exit is not enough.
+        has_disk = any(capacity.tier is Tier.SSD for capacity in config.tiers)
+        config = evolve(config, directories=(DIRECTORY,), tiers=sorted_tiers, write_behind=has_disk)
         tiers: dict[Tier, ByteTier] = {}
         folders: dict[NodeName, FolderTier] = {}
         for capacity in config.tiers:
@@ -344,7 +346,7 @@ class _LocalWire(_InMemoryTransport):
             from pinfold.backends.tiers.dram import DramTier
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
-        tier = DramTier(slots, NODE.rpartition("/")[2])
+        tier = DramTier(slots, NODE.rpartition("/")[2], prefault=False)
         memory = map_huge_pages(tier.shared_fd, os.fstat(tier.shared_fd).st_size)
         self.shared = SharedMappings({NODE: memory})
         return tier

@@ -49,9 +49,15 @@ class NodeLink:
     stalled: int = 0
     """The node's last `Heartbeat.stalled`."""
     evicted: tuple[int, int, int] = (0, 0, 0)
-    """The last `HeartbeatSeen.evicted`. Once it is set, the node receives no new copies, which
-    would displace the files of its flush.
-    """
+    """The last `HeartbeatSeen.evicted`."""
+    keeps_running: bool = False
+    """`Heartbeat.keeps_running` of the request that `evicted` answers."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the node takes no new copies, which would displace the files of its flush."""
+        request, _, _ = self.evicted
+        return request != 0 and not self.keeps_running
 
 
 @define

@@ -146,7 +146,7 @@ def count_stranded_slots(state: DirectoryState, name: NodeName) -> int:
 
 def is_stopping(link: NodeLink) -> bool:
     """Return whether a node has asked for space for its shutdown flush."""
-    return SpaceGrant(*link.evicted).request != 0
+    return SpaceGrant(*link.evicted).request != 0 and not link.keeps_running
 
 
 def is_in_service(state: DirectoryState, name: NodeName) -> bool:
