@@ -46,13 +46,22 @@ def read_host_memory() -> int | None:
     return None
 
 
+def _read_memory_limit() -> int | None:
+    return min(filter(None, (read_cgroup_limit(), read_host_memory())), default=None)
+
+
+def read_spare_memory(dram_bytes: int) -> int | None:
+    """Return the bytes that a node may use beyond its minimum, or None if no limit is known."""
+    limit = _read_memory_limit()
+    return None if limit is None else limit - dram_bytes - OVERHEAD_BYTES
+
+
 def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
     """Return an error message if these nodes would exceed the host's or cgroup's memory, else "".
 
     The kernel would kill such nodes.
     """
-    cgroup_limit = read_cgroup_limit()
-    limit = min(filter(None, (cgroup_limit, read_host_memory())), default=None)
+    limit = _read_memory_limit()
     needed = nodes * (dram_bytes + OVERHEAD_BYTES)
     if limit is None or needed <= limit or not dram_bytes:
         return ""
@@ -60,7 +69,7 @@ def describe_memory_overcommit(dram_bytes: int, nodes: int = 1) -> str:
         f"{nodes} x node.dram ({format_rounded_size(dram_bytes)}) plus overhead is "
         f"{format_rounded_size(needed)}"
     ).removeprefix("1 x ")
-    if limit != cgroup_limit:
+    if limit != read_cgroup_limit():
         return f"{demand}, above this host's memory of {format_rounded_size(limit)}: lower --dram"
     return (
         f"{demand}, above the cgroup memory limit of {format_rounded_size(limit)}: lower --dram "

@@ -6,7 +6,7 @@ They run in process, on a memory store or a mock. `test_tier_bucket.py` uses a r
 import os
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
@@ -24,7 +24,7 @@ from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
-from pinfold.core.effects import CloneInstance, Instance, ListStore
+from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks
 from pinfold.core.events import InstanceCloned, StoreListed, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import make_sample
@@ -67,6 +67,21 @@ def test_small_objects_load_in_parallel_with_one_request_each(memory):
     finally:
         executor.close()
     assert ({type(each) for each in done}, requests) == ({InstanceCloned}, ["get"] * 32)
+
+
+def test_relayed_reads_of_large_chunks_fill_their_window(memory, monkeypatch):
+    store = BucketStore("s3://bucket")
+    barrier = threading.Barrier(32, timeout=WAIT_S)
+    monkeypatch.setattr(store, "load", lambda *_: ((barrier.wait(),), ()))
+    sample = make_sample(1)
+    spec = evolve(sample.spec, sizes=(10 << 20,) * 32)
+    source = Instance(sample.copy, Tier.REMOTE_SSD, (), "cold")
+    done = []
+    with closing(ThreadedExecutor({}, {"cold": store}, relay_bytes=spec.size_bytes)) as executor:
+        for block in range(32):
+            executor.submit(LoadBlocks(block, source, spec, (block,)))
+        wait_until(lambda: done.extend(executor.poll()) or len(done) == 32, "all loads end")
+    assert sorted(each.checksums for each in done) == [(turn,) for turn in range(32)]
 
 
 @pytest.mark.parametrize("size", [0, 2 << 20, (2 << 20) + 1, 8 << 20, 64 << 20])

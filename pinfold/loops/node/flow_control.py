@@ -20,7 +20,7 @@ from pinfold.core.node.guards import find_write_refusal
 from pinfold.core.node.state import OpKind, find_readable_instance, find_relay, find_spec
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
 from pinfold.loops.node.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
-from pinfold.loops.node.relay_queue import RelayQueue
+from pinfold.loops.node.relay_queue import BUFFER_BYTES_MIN, RelayQueue
 from pinfold.transport.base import MIB, Destination
 from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
@@ -67,14 +67,16 @@ class FlowControl:
     It runs in the thread that steps `machine`.
     """
 
-    def __init__(self, machine: Node, wire: ServerWire) -> None:
+    def __init__(
+        self, machine: Node, wire: ServerWire, relay_bytes: int = BUFFER_BYTES_MIN
+    ) -> None:
         self._machine = machine
         self._wire = wire
         self._buffer_pool = BufferPool(WRITE_BUFFER_BYTES // 2)
         self._buffered_bytes = 0
         self._released_sizes: deque[int] = deque()
         self._reads: dict[Peer, dict[str, Read]] = {}
-        self.relayed = RelayQueue(machine, self.sum_block_bytes)
+        self.relayed = RelayQueue(machine, self.sum_block_bytes, relay_bytes)
         self._notice_ms = self._last_progress_ms = self._held_bytes = 0
         self.has_io_progress = False
         """Whether any storage I/O has completed since `send_progress_notices` last notified

@@ -9,20 +9,37 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final
 
+from pinfold.backends.tiers.executor import RELAYED_READS_MAX
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.node import Node
 from pinfold.core.node.state import OpKind, StorageOp
 from pinfold.core.requests import Read
 
-BUFFER_BYTES: Final = 64 << 20
-READS_MAX: Final = 64
-"""The limits of the running reads of each shared store. One request may exceed the bytes."""
+BUFFER_BYTES_MIN: Final = 64 << 20
+BUFFER_BYTES_MAX: Final = 1 << 30
+"""The limits of the running reads of each shared store. One request may exceed them."""
+DRAM_PER_BUFFER_BYTE: Final = 16
+SPARE_MEMORY_PER_BUFFER_BYTE: Final = 4
+
+
+def choose_buffer_bytes(dram_bytes: int, spare_bytes: int | None, stores: int) -> int:
+    """Return the bytes in flight per store, which with its latency decide its rate.
+
+    `spare_bytes` is the memory that the node may use beside its DRAM tier, or None if unknown.
+    """
+    budget = dram_bytes // DRAM_PER_BUFFER_BYTE
+    if spare_bytes is not None:
+        budget = min(budget, spare_bytes // SPARE_MEMORY_PER_BUFFER_BYTE)
+    return min(max(budget // max(1, stores), BUFFER_BYTES_MIN), BUFFER_BYTES_MAX)
 
 
 class RelayQueue:
     """The relayed reads that wait, by store and client."""
 
-    def __init__(self, machine: Node, sum_bytes: Callable[[CopyId, Sequence[int]], int]) -> None:
+    def __init__(
+        self, machine: Node, sum_bytes: Callable[[CopyId, Sequence[int]], int], buffer_bytes: int
+    ) -> None:
+        self._buffer_bytes = buffer_bytes
         self._machine = machine
         self._sum_bytes = sum_bytes
         self.queues: dict[tuple[NodeName, Peer], dict[str, Read]] = {}
@@ -45,10 +62,11 @@ class RelayQueue:
         sizes: Counter[NodeName] = Counter()
         for op in running:
             sizes[op.store] += self._sum_bytes(op.copy, op.blocks)
-        reads_max = min(READS_MAX, self._machine.config.reads_max)
+        reads_max = min(RELAYED_READS_MAX, self._machine.config.reads_max)
         turns = list(self.queues)
         for store, client in turns:
-            if client in blocked or counts[store] >= reads_max or sizes[store] >= BUFFER_BYTES:
+            is_full = counts[store] >= reads_max or sizes[store] >= self._buffer_bytes
+            if is_full or client in blocked:
                 continue
             reads = self.queues.pop((store, client))
             read = reads.pop(next(iter(reads)))
