@@ -22,7 +22,9 @@ from pinfold.backends.tier import (
 from pinfold.backends.tiers.filetier import RUN_BYTES_MAX
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.effects import CloneInstance
+from pinfold.core.ids import Tier
 from pinfold.core.requests import Payload
+from pinfold.system.clock import monotonic
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
@@ -111,6 +113,7 @@ class ArrivingRun:
     def _copy_piece(self, piece: list[int]) -> tuple[int, ...]:
         clone = self.clone
         source = self._source
+        started_s = monotonic()
         if type(source) is SsdTier:  # this shortcut would bypass the `load` of a subclass
             sealed = source.read_sealed_checksums(clone.source.copy, clone.spec)
             checksums = tuple([sealed[block] for block in piece])
@@ -121,4 +124,7 @@ class ArrivingRun:
         else:
             checksums, data = source.load(clone.source, clone.spec, piece)
         self._target.write(clone.target, clone.spec, piece, checksums, data)
+        if clone.source.tier is Tier.SSD:
+            size_bytes = sum([clone.spec.sizes[block] for block in piece])
+            self._target.promotions.record_piece(size_bytes, monotonic() - started_s)
         return checksums

@@ -34,6 +34,7 @@ from typing import Final, cast
 from attrs import define
 
 from pinfold.backends.checksums import CHECKSUM_NAMES
+from pinfold.backends.tiers.promotion_list import LIST_BYTES, PromotionList
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import NO_RUN, SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
@@ -42,7 +43,7 @@ from pinfold.core.split_tables import split_if_large
 
 _MAGIC: Final = b"pinslab2"
 _HEADER: Final = struct.Struct("<8s2Q64p")
-"""The slab header: magic, number of slots, index size and node name."""
+"""The slab header: magic, number of slots, index size and node name. The promotions follow it."""
 _INSTANCE_FIELDS: Final = struct.Struct("<4Q2I16s16s")
 """The fields that describe an instance, stored in its first row of the shared table.
 
@@ -115,6 +116,7 @@ class Slab:
             )
         self.memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
         self.node = NodeName(name.decode())
+        self.promotions = PromotionList(view[_HEADER.size : _HEADER.size + LIST_BYTES])
         rows, index, data_offset = _compute_section_offsets(self.slots, size)
         self._rows = view[rows:index]
         self._stamps = self._rows.cast("Q")  # 64-bit view, so that stamps are accessed atomically

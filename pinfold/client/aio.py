@@ -33,6 +33,7 @@ from pinfold.client.bringing import Brought, ChainTransfer
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
 from pinfold.client.options import ClientOptions
+from pinfold.client.promotion_wait import PromotionWait
 from pinfold.client.streams import bind_caller_cuda_streams
 from pinfold.client.writer import WRITE_WINDOW, SteppedWriter
 from pinfold.core import answers
@@ -178,8 +179,14 @@ class AsyncConnection(ConnectionBase):
     async def _run_requests(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
-        batch = RequestBatch(requests, await self._read_locally(requests))
-        for remote, remaining_ms in batch.iter_rounds(self.config, timeout_ms):
+        local = await self._read_locally(requests)
+        timeout_ms = timeout_ms or self.config.timeout_ms
+        wait = PromotionWait(self._local_reader, requests, local, timeout_ms)
+        while wait.is_waiting:
+            await asyncio.sleep(wait.pause_s)
+            await run_in_thread(wait.advance)
+        batch = RequestBatch(requests, local)
+        for remote, remaining_ms in batch.iter_rounds(self.config, timeout_ms - wait.waited_ms):
             batch.record(remote, await self._run_requests_remotely(remote, remaining_ms))
         return batch.results
 

@@ -40,7 +40,7 @@ class RequestBatch(Generic[T]):
         for requests in split_by_staged_bytes(self._remote):
             # The rate limit counts the read of each group as a call.
             yield (requests if config.calls_per_s else _join_reads(requests)), remaining_ms
-            remaining_ms = max(1, started_ms + (timeout_ms or config.timeout_ms) - monotonic_ms())
+            remaining_ms = max(1, started_ms + timeout_ms - monotonic_ms())
 
     def record(self, calls: Sequence[Request[Any]], outcomes: Sequence[Any]) -> None:
         for call, outcome in zip(calls, outcomes, strict=True):

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from pinfold.client.calls import Request
 from pinfold.client.device import LocalDevice
+from pinfold.client.shared_memory import LocalRun
 from pinfold.core.client.calls import Done, GetChunks, GetGroup, GotGroup, Op, PutGroup, ReadRoute
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.errors import WorldError
@@ -48,6 +49,8 @@ class MemoryReader(Protocol):
     def read(self, request: Request[T]) -> T | None: ...
 
     def read_many(self, requests: Sequence[Request[T]]) -> list[T | None]: ...
+
+    def find_local_run(self, request: Request[Any]) -> LocalRun | None: ...
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None: ...
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
+from pinfold.backends.tiers.promotion_list import PromotionList
 from pinfold.backends.tiers.slab import Slab, SlabEntry
 from pinfold.client.buffers import Buffer, ReadTarget
 from pinfold.client.calls import Request
@@ -41,6 +42,13 @@ Hashed = tuple[tuple[Buffer, ...], tuple[int, ...]]
 BlockReader = Callable[[BlockPieces, str], Hashed]
 Location = tuple[Slab, Peer, SlabEntry]
 """A node's shared memory, the node's address, and a chunk in that memory."""
+
+
+class LocalRun(NamedTuple):
+    """The route of a chunk inside a run, and the promotions of its node on this host."""
+
+    route: Route
+    promotions: PromotionList
 
 
 class MappingLoop(Protocol):
@@ -90,6 +98,20 @@ class LocalReader:
             results.append(got)
         self._record_reads(results)
         return results
+
+    def find_local_run(self, request: Request[Any]) -> LocalRun | None:
+        """Return a read's run if a known route leads to a node whose memory it could use."""
+        op = request.op
+        if type(op) is not GetGroup or op.blocks or needs_pin(op):
+            return None
+        cached = self._loop.machine.state.routes.get(op.group)
+        route = op.hint or (cached.route if cached else None)
+        if route is None or not route.run:
+            return None
+        for address, slab in self._list_slabs():
+            if address == route.address and op.near in ("", slab.node):
+                return LocalRun(route, slab.promotions)
+        return None
 
     def _read_from_device(self, request: Request[Any]) -> GotGroup | None:
         """Read device to device, from an HBM tier in this process."""

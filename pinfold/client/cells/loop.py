@@ -22,6 +22,7 @@ from pinfold.client.cells.plans import needs_plan_in_one_cell, plan_op_across_ce
 from pinfold.client.cells.routing import LOG, Cell, Router
 from pinfold.client.cells.running import CellCall, probe_cell, submit_call_steps_by_cell
 from pinfold.client.runner import CallRunner
+from pinfold.client.shared_memory import LocalRun
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.evolve import evolve
@@ -322,6 +323,10 @@ class CellLocalReader:
                 got.route.copy = labeling.change_id(got.route.copy)
                 got.route.node = labeling.change_node(got.route.node, "node")
         return results
+
+    def find_local_run(self, request: calls.Request[Any]) -> LocalRun | None:
+        cell = self._find_cell(request)
+        return cell.local_reader.find_local_run(request) if cell else None
 
     def _find_cell(self, request: calls.Request[T]) -> Cell | None:
         op = request.op
