@@ -39,7 +39,7 @@ from pinfold.core.effects import (
     Transfer,
     VerifyInstance,
 )
-from pinfold.core.events import Tick, WorkFailed
+from pinfold.core.events import BlocksStored, InstanceCloned, Tick, WorkFailed
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
     NO_COPY,
@@ -150,7 +150,7 @@ def can_see_counter(name: str, session_prefix: str) -> bool:
 def extract_histograms(values: Mapping[str, int]) -> dict[str, dict[str, int]]:
     """Return the histograms in the output of `Stats.flatten_metrics`, by name.
 
-    Each maps a bucket index to its count, and `us` to the sum in microseconds.
+    Each maps a bucket index to its count, and a unit (`us` or `s`) to the sum.
     """
     histograms: dict[str, dict[str, int]] = {}
     for key, value in values.items():
@@ -161,7 +161,7 @@ def extract_histograms(values: Mapping[str, int]) -> dict[str, dict[str, int]]:
 
 
 def count_samples(histogram: Mapping[str, int]) -> int:
-    return sum(histogram.values()) - histogram.get("us", 0)
+    return sum(count for bucket, count in histogram.items() if bucket.isdecimal())
 
 
 def estimate_quantile_us(histogram: Mapping[str, int], quantile: float) -> int:
@@ -317,6 +317,10 @@ class DirectoryStats(Stats):
         values["chunks"] = members.count_chunks(state)
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
         values |= {f"failing.{part}.{name}": 1 for part, name in _iter_failing_parts(state)}
+        for bucket, count in state.evictor.victims_by_idle_time.items():
+            values[f"eviction_idle/{bucket}"] = count
+        # In microseconds, a busy cell's sum would soon exceed the integers of a message.
+        values["eviction_idle/s"] = state.evictor.victims_idle_ms // 1_000
         values["misses"] = values.get("misses", 0) + state.counters.get("pins_missed", 0)
         for kind, held in self._holds.items():
             values[f"held.{kind.name.lower()}"] = self._held_counts[kind]
@@ -395,6 +399,15 @@ STORAGE_METRICS: Final = {
 """Metric names by operation and tier, precomputed because formatting costs more than counting."""
 
 
+def _count_bytes_for_ssd(operation: Transfer) -> int:
+    """Return the block bytes that an operation writes to the node's own disk."""
+    if type(operation) is StoreBlocks and operation.instance.tier is Tier.SSD:
+        return sum(operation.spec.sizes[block] for block in operation.blocks)
+    if type(operation) is CloneInstance and operation.target.tier is Tier.SSD:
+        return operation.spec.size_bytes
+    return 0
+
+
 class NodeStats(Stats):
     """Node statistics: reads, derived from the node's responses, and storage I/O."""
 
@@ -413,6 +426,8 @@ class NodeStats(Stats):
         tracing.
         """
         self._heartbeat_sent_us = 0
+        self._ssd_writes: dict[int, int] = {}
+        """The bytes of each running write to the SSD, by operation ID."""
 
     def observe_state_machine_step(
         self, event: Any, ready: Ready, now_us: int, state: NodeState
@@ -433,9 +448,15 @@ class NodeStats(Stats):
             )
         elif kind is WorkFailed:
             self.count_event(f"work_failed.{event.reason.name}")
+            self._ssd_writes.pop(event.job, None)
+        elif kind is BlocksStored or kind is InstanceCloned:
+            self.count_event("ssd_written_bytes", self._ssd_writes.pop(event.job, 0))
         elif kind is HeartbeatSeen and self._heartbeat_sent_us:
             self.record_latency("heartbeat", self.iteration_us - self._heartbeat_sent_us)
             self._heartbeat_sent_us = 0
+        for operation in ready.transfer:
+            if size := _count_bytes_for_ssd(operation):
+                self._ssd_writes[operation.job] = size
         for send in ready.send:
             if type(send.message) is Heartbeat:
                 self._heartbeat_sent_us = now_us

@@ -91,6 +91,17 @@ OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
         "percentunit",
         {"{{cell}} {{process}} {{tier}}": "pinfold_tier_used_bytes / pinfold_tier_size_bytes"},
     ),
+    "Idle time at eviction": (
+        "s",
+        {
+            "{{cell}} P10": _format_quantile_query("pinfold_eviction_idle_seconds", 0.1, "cell"),
+            "{{cell}} P50": _format_quantile_query("pinfold_eviction_idle_seconds", 0.5, "cell"),
+        },
+    ),
+    "SSD writes per day": (
+        "bytes",
+        {"{{cell}} {{process}}": "86400 * rate(pinfold_ssd_written_bytes_total[1h])"},
+    ),
 }
 
 RARE_EVENTS: Final = METRICS_BY_SECTION["Health"]

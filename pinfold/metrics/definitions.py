@@ -22,7 +22,9 @@ from typing import Final
 
 from attrs import define
 
+from pinfold.core.directory.state.space import IDLE_BOUNDS_S
 from pinfold.loops.roles import NODE as NODE
+from pinfold.loops.stats import BUCKET_BOUNDS_US
 from pinfold.transport.keys import DIRECTORY as DIRECTORY
 
 BOTH_ROLES: Final = (DIRECTORY, NODE)
@@ -52,6 +54,10 @@ class Metric:
     """The number by which a counter's value is divided to get the metric's unit, such as 1,000 for
     milliseconds to seconds.
     """
+    bounds: tuple[int, ...] = BUCKET_BOUNDS_US
+    """For a histogram, the upper bounds of its buckets, before that division."""
+    sum_key: str = "us"
+    """For a histogram, the key of its sum in the result of `extract_histograms`."""
 
     def list_series(self, keys: Iterable[str]) -> list[tuple[tuple[str, ...], str]]:
         """Return the label values of each series, with the counter key that holds its value."""
@@ -281,6 +287,22 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             {"evictions": "room", "evictions_asked": "asked"},
             "Groups evicted.",
             "cause",
+        ),
+        Metric(
+            "pinfold_eviction_idle_seconds",
+            "histogram",
+            _DIRECTORY_ONLY,
+            "process.eviction_idle",
+            (),
+            "Time since the last use of each group that is evicted for space or for a quota.",
+            bounds=IDLE_BOUNDS_S,
+            sum_key="s",
+        ),
+        _make_counter(
+            "ssd_written_bytes",
+            _NODE_ONLY,
+            "process.ssd_written_bytes",
+            "Block bytes written to a node's own disk, without file headers.",
         ),
         _make_counter(
             "moves",

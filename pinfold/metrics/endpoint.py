@@ -30,12 +30,11 @@ from prometheus_client.registry import Collector
 
 from pinfold.core.errors import WorldError
 from pinfold.loops.broken_links import list_broken_links
-from pinfold.loops.stats import BUCKET_BOUNDS_US, extract_histograms
+from pinfold.loops.stats import extract_histograms
 from pinfold.metrics.definitions import METRICS, Metric, ProcessCounters
 
 CONNECTIONS_MAX: Final = 16
 UNREADY: Final = "process.unready."
-BUCKET_LABELS: Final = (*(f"{us / 1_000_000:g}" for us in BUCKET_BOUNDS_US), "+Inf")
 
 Sampler = Callable[[], Mapping[str, ProcessCounters | None]]
 """A function that returns each process's counters, keyed by `directory` or `node/NAME`.
@@ -193,14 +192,15 @@ def _build_family(metric: Metric, samples: Mapping[str, ProcessCounters]) -> Fam
     labels = ["process", *metric.labels]
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(metric.name, metric.help, labels=labels)
+        bounds = [f"{bound / metric.divisor:g}" for bound in metric.bounds] + ["+Inf"]
         for process, counters in samples.items():
             histograms = extract_histograms(counters)
             for values, key in metric.list_series(histograms):
                 buckets = histograms.get(key, {})
-                totals = accumulate(buckets.get(str(n), 0) for n in range(len(BUCKET_LABELS)))
-                counts = list(zip(BUCKET_LABELS, totals, strict=True))
+                totals = accumulate(buckets.get(str(n), 0) for n in range(len(bounds)))
+                counts = list(zip(bounds, totals, strict=True))
                 histogram.add_metric(
-                    [process, *values], counts, buckets.get("us", 0) / metric.divisor
+                    [process, *values], counts, buckets.get(metric.sum_key, 0) / metric.divisor
                 )
         return histogram
     kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily

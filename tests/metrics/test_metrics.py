@@ -66,6 +66,7 @@ pinfold_estimate_chunks_total capacity
 pinfold_estimate_misses_total capacity
 pinfold_etcd_bytes kind
 pinfold_etcd_denied call
+pinfold_eviction_idle_seconds
 pinfold_evictions_total cause
 pinfold_failed_commits_total outcome
 pinfold_failed_work_total reason
@@ -100,6 +101,7 @@ pinfold_room_in_vain_total
 pinfold_sent_bytes_total
 pinfold_sessions
 pinfold_shed_messages_total
+pinfold_ssd_written_bytes_total
 pinfold_stalled_write_bytes
 pinfold_standby_lag_seconds directory
 pinfold_storage_seconds work tier
@@ -533,6 +535,7 @@ def test_every_metric_is_exercised_by_a_test() -> None:
         + (Path(__file__).parents[1] / "backends/etcd/test_failover.py").read_text()
         + (Path(__file__).parents[1] / "processes/test_streams.py").read_text()
         + Path(__file__).with_name("test_hit_curve.py").read_text()
+        + Path(__file__).with_name("test_sizing.py").read_text()
     )
     assert [
         metric.name for metric in METRICS if f'{metric.name.removeprefix("pinfold_")}"' not in tests

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from attrs import define
 
@@ -13,6 +14,24 @@ from pinfold.core.directory.state.records import Copy
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, SessionId
 from pinfold.core.state_fields import Trait, UpdatedInPlace, index, soft, statistic
+
+IDLE_BOUNDS_S: Final = (
+    1,
+    3,
+    10,
+    30,
+    60,
+    120,
+    300,
+    600,
+    1_800,
+    3_600,
+    10_800,
+    28_800,
+    86_400,
+    604_800,
+)
+"""Upper bounds of the buckets of `Evictor.victims_by_idle_time`. One more bucket takes the rest."""
 
 
 @define
@@ -120,6 +139,15 @@ class Evictor(Part):
     """True if eviction could not reach a low watermark. Releasing a hold then triggers eviction
     again.
     """
+    victims_by_idle_time: dict[int, int] = statistic(dict)
+    """The number of groups evicted for space, by the bucket of the time since their last use."""
+    victims_idle_ms: int = statistic(0)
+    """The sum of those times."""
+
+    def count_victim(self, idle_ms: int) -> None:
+        bucket = bisect_left(IDLE_BOUNDS_S, idle_ms / 1_000)
+        self.victims_by_idle_time[bucket] = self.victims_by_idle_time.get(bucket, 0) + 1
+        self.victims_idle_ms += idle_ms
 
     def request_space(self, candidates: tuple[NodeName, ...], slots: int) -> None:
         self.pressure[candidates] = max(self.pressure.get(candidates, 0), slots)
