@@ -529,7 +529,20 @@ class NodeLine:
     symptoms: tuple[Symptom, ...] = added_field(())
     """Partial failures that the node reports."""
     stopped: bool = added_field(False)
-    """True if the node is away on purpose: it stopped cleanly, or was drained."""
+    """True if the node is down, and stopped cleanly or was drained."""
+    missing: bool = added_field(False)
+    """True if the node is down without a finished drain. A directory of 0.7 never sets it."""
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the node is away on purpose: it is down, and its drain has finished."""
+        # The first two conditions decide if the directory is too old to report `missing`.
+        return self.stopped and self.draining and not self.missing
+
+    @property
+    def is_in_service(self) -> bool:
+        """Whether this is a ready, undrained node. A cell needs one to accept puts."""
+        return self.alive and self.ready and not (self.draining or self.store)
 
 
 @define

@@ -29,6 +29,9 @@ groups:
           unless on (cell) (pinfold_ready{process="directory"} == 1
             unless on (job, instance, cell) (pinfold_leader == 0 or pinfold:directory_isolated))
 
+      - record: pinfold:no_node # a standby counts no nodes
+        expr: max by (cell) (pinfold_nodes_in_service unless on (job, instance, cell) pinfold_leader == 0) == 0
+
       - record: pinfold:failing_node
         expr: >
           label_replace(max by (cell, part, name) (max_over_time(pinfold_failing{part!="store"}[1m])),
@@ -45,9 +48,15 @@ groups:
             or rate(pinfold_wire_problems_total{kind="CannotConnect"}[2m]) > 0)
 
       - alert: PinfoldDown
-        expr: pinfold:down or on (job, instance) up{job="pinfold"} == 0
+        expr: (pinfold:down or on (job, instance) up{job="pinfold"} == 0) unless pinfold:down{process=~"node/.*"}
         for: 1m
         labels: {severity: page}
+        annotations: {summary: "{{ $labels.instance }} {{ $labels.process }} is not responding"}
+
+      - alert: PinfoldDown # a node has five minutes to restart
+        expr: pinfold:down{process=~"node/.*"}
+        for: 5m
+        labels: {severity: page, role: node}
         annotations: {summary: "{{ $labels.instance }} {{ $labels.process }} is not responding"}
 
       - alert: PinfoldNotReady
@@ -96,12 +105,18 @@ groups:
         labels: {severity: page}
         annotations: {summary: "the nodes run, but none reaches the directory {{ $labels.instance }}"}
 
+      - alert: PinfoldNoNode
+        expr: pinfold:no_node unless on (cell) pinfold:no_directory
+        for: 5m
+        labels: {severity: page}
+        annotations: {summary: "no node is ready and undrained, so every put fails"}
+
       - alert: PinfoldNodeAway
         expr: >
           (pinfold:failing_node{part="lease"} or on (cell) pinfold_nodes{standing="away"} > 0)
           unless on (cell, process) pinfold:down
           unless on (cell) pinfold:no_directory
-        for: 5m
+        for: 6m # five minutes, and the one by which pinfold:failing_node outlasts the absence
         labels: {severity: warn}
         annotations: {summary: "the directory gets no heartbeat from {{ or $labels.name `a node` }}"}
 
@@ -167,7 +182,7 @@ groups:
         annotations: {summary: "p99 read latency is {{ $value | humanizeDuration }} at {{ $labels.process }}"}
 
       - alert: PinfoldNoSpace
-        expr: sum by (cell) (rate(pinfold_room_in_vain_total[5m])) > 0
+        expr: sum by (cell) (rate(pinfold_room_in_vain_total[5m])) > 0 unless on (cell) pinfold:no_node
         for: 10m
         labels: {severity: warn}
         annotations: {summary: "eviction cannot free capacity for new groups"}

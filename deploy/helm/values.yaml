@@ -73,6 +73,7 @@ nodes:
   storage: auto # `ssd` plus 10%
   hostPath: "" # with shareWith or perHost: an existing folder on each host's own disk, which `user` owns
   # Keep each node's disk in a volume claim. Otherwise a node is drained before its pod stops.
+  # With this or `hostPath`, run `pinfold drain NODE --wait` before you scale down, or the node counts as missing.
   persistent: false
   storageClassName: ""
   resources: {requests: {cpu: "2", memory: auto, ephemeral-storage: auto}, limits: {memory: auto}} # `auto` follows the tiers

@@ -49,6 +49,7 @@ from pinfold.metrics.latency import (
     compute_stage_latencies,
     find_slowest_stage,
 )
+from pinfold.metrics.problems import get_cell_reports, list_silent_nodes, list_unhealthy
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
 from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
@@ -160,11 +161,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
                 gauges = collect_counters(conn, report)
                 counters = compute_counter_increases(gauges, counters)
             latencies = compute_stage_latencies(counters)
-            unresponsive = [
-                line.node
-                for line in report.nodes
-                if line.alive and not line.store and f"{NODE}/{line.node}" not in counters
-            ]
+            unresponsive = list_silent_nodes(report, gauges)
             summary: dict[str, object] = {
                 "hit_rate": compute_hit_rate(counters),
                 "silent": unresponsive,
@@ -197,9 +194,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
                 if (found := list_node_problems(gauges.get(f"{NODE}/{line.node}", {})))
             }
             summary["node_problems"] = problems
-            summary["unhealthy"] = unhealthy = _find_unhealthy_components(
-                report, [*unresponsive, *problems]
-            )
+            summary["unhealthy"] = unhealthy = list_unhealthy(report, gauges)
             lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             cli.print_result(
                 to_json_value(report) | summary,
@@ -244,7 +239,7 @@ def _estimate_hit_rates_by_cell(
 
 
 def _get_counters_by_cell(report: answers.StatusReport) -> dict[str, ProcessCounters]:
-    cells = report.cells if isinstance(report, FleetStatus) else {"": report}
+    cells = get_cell_reports(report)
     return {name: dict(cell.counters) if cell else {} for name, cell in cells.items()}
 
 
@@ -286,26 +281,6 @@ def _format_performance(
             f"{format_rounded_time(bottleneck.p99_us)}"
         )
     return lines
-
-
-def _find_unhealthy_components(report: answers.StatusReport, known: list[str]) -> list[str]:
-    """Return the names of the nodes, stores and directory that have a problem, with those `known`.
-
-    A node that is away on purpose counts only if its cell has no other.
-    """
-    names = {*known, DIRECTORY} if report.trouble else set(known)
-    running = {_get_cell(line) for line in report.nodes if line.alive and not line.store}
-    for line in report.nodes:
-        if line.stopped and _get_cell(line) in running:
-            continue
-        names.update(symptom.subject or line.node for symptom in line.symptoms)
-        if not (line.alive and line.ready) or any(fill.short for fill in line.tiers):
-            names.add(line.node)
-    return sorted(names)
-
-
-def _get_cell(line: answers.NodeLine) -> str:
-    return line.node.rpartition("/")[0]
 
 
 def _format_status(
@@ -352,13 +327,7 @@ def _format_status(
     lines += [] if hasattr(report, "cells") else _format_failover_status(counters)
     lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []
     for line in report.nodes:
-        node_state = (
-            "store"
-            if line.store
-            else format_node_status(
-                line.alive, line.ready, line.draining, bool(line.symptoms), line.stopped
-            )
-        )
+        node_state = format_node_status(line)
         node_gauges = (gauges or {}).get(f"{NODE}/{line.node}", {})
         tiers = " ".join(
             f"{fill.tier.name} {_format_usage(_count_used_slots(fill, node_gauges), fill.capacity)}"
@@ -553,6 +522,7 @@ def _sample_cluster(
             if not line.store:
                 names = ("alive", "ready", "draining", "stopped", "incarnation", "address")
                 sample[line.node] = {name: getattr(line, name) for name in names}
+                sample[line.node]["state"] = format_node_status(line)
     for chunk in group_ids:  # a chunk inside a run is listed as that run
         found = conn.send_query(commands.Locate(Peer(""), "", (chunk,), touch=False))
         group_ids |= {route.run for route in found.routes}
@@ -567,9 +537,7 @@ def _format_change(key: Any, value: Any) -> list[str]:
         return [format_group_line(value) if value is not None else f"{key.hex()}  gone"]
     if value is None:
         return [f"node {key}  gone"]
-    state = format_node_status(
-        value["alive"], value["ready"], value["draining"], stopped=value["stopped"]
-    )
+    state = value["state"]
     return [f"node {key}  {state}  incarnation {value['incarnation']}  {value['address']}"]
 
 

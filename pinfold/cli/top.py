@@ -157,13 +157,7 @@ def _make_hot_chain_rows(sample: ClusterSummary) -> Rows:
 
 def _make_tier_rows(sample: ClusterSummary) -> Rows:
     for line in sample.nodes:
-        node_state = (
-            "store"
-            if line.store
-            else format_node_status(
-                line.alive, line.ready, line.draining, bool(line.symptoms), line.stopped
-            )
-        )
+        node_state = format_node_status(line)
         fills = [(fill.tier.name, fill.used, fill.capacity) for fill in line.tiers] or [
             ("", line.used, line.capacity)
         ]

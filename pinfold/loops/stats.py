@@ -23,7 +23,7 @@ from urllib.parse import quote
 from pinfold.backends.tiers.executor import get_copy_id_for_completion
 from pinfold.core.answers import Holder, Located, count_chunks
 from pinfold.core.commands import Command, Locate
-from pinfold.core.directory.records import members
+from pinfold.core.directory.records import health, members
 from pinfold.core.directory.records.quotas import quota_of, record_limit_of
 from pinfold.core.directory.records.table import MOVING
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, GroupRecord, Hold
@@ -307,8 +307,10 @@ class DirectoryStats(Stats):
         """Return the counters and histograms, plus gauges computed from the directory's state."""
         alive = sum(node.alive for node in state.nodes.values())
         unreachable = sum(node.is_missing for node in state.nodes.values())
+        undrained = [name for name, node in state.nodes.items() if not node.draining]
         values = self.flatten_metrics() | {
             "alive": alive,
+            "in_service": sum(health.is_node_ready(state, name) for name in undrained),
             "away": unreachable,
             "unsettled": len(state.unsettled),
             "under_replicated": sum(map(len, state.under_replicated)),

@@ -59,7 +59,13 @@ OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
             )
         },
     ),
-    "Nodes": ("short", {"{{cell}} {{standing}}": "pinfold_nodes"}),
+    "Nodes": (
+        "short",
+        {
+            "{{cell}} {{standing}}": "pinfold_nodes",
+            "{{cell}} in service": "pinfold_nodes_in_service",
+        },
+    ),
     "Hit rate": (
         "percentunit",
         {"hits": f"{HITS} / ({HITS} + {MISSES})", "usable prefix": PREFIX_HIT_RATE},

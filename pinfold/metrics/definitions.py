@@ -151,8 +151,14 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "nodes",
             _DIRECTORY_ONLY,
             {"process.alive": "alive", "process.away": "away"},
-            "Registered nodes, by status.",
+            "Nodes that are `alive`, or `away`: down without a finished drain.",
             "standing",
+        ),
+        _make_gauge(
+            "nodes_in_service",
+            _DIRECTORY_ONLY,
+            "process.in_service",
+            "Nodes that are ready and not drained. Without one, every put fails.",
         ),
         _make_counter(
             "failed_commits",

@@ -100,11 +100,15 @@ class SummaryWindow:
         )
 
 
-def format_node_status(
-    alive: bool, ready: bool, draining: bool, has_symptoms: bool = False, stopped: bool = False
-) -> str:
-    if stopped:
-        return "stopped"
-    if has_symptoms and not (ready and draining):
+def format_node_status(line: NodeLine) -> str:
+    if line.store:
+        return "store"
+    if line.is_retired:
+        return "drained"
+    if not line.alive:
+        return "stopped" if line.stopped else "lapsed"
+    if line.ready and line.draining:
+        return "draining"
+    if line.symptoms:
         return "degraded"
-    return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"
+    return "ready" if line.ready else "coming"

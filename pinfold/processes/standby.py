@@ -480,7 +480,8 @@ class ElectedDirectory:
         }
         reason = self._get_standby_problem() if self._loop is None else self._etcd_failure
         if self._loop is not None and not (state := self._loop.machine.state).leases.node_due:
-            is_cut_off = any(node.is_missing for node in state.nodes.values())
+            # A node that has stopped cleanly did reach this leader, with its last heartbeat.
+            is_cut_off = any(node.is_missing and not node.stopped for node in state.nodes.values())
             reason = reason or "no node reaches the leader" * is_cut_off
         if reason or not is_leader:
             counters |= describe_readiness(reason, "process.")

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.alerts.faults import EVENTS, record_events
+from tests.alerts.faults import EVENTS, STOPS, record_events
 from tests.alerts.health_checks import is_as_documented, read_table
 from tests.alerts.recording import Recording
 from tests.alerts.replay import list_fired_alerts
@@ -29,6 +29,9 @@ def check_event(name: str, seen: Recording) -> bool:
         f"unready {sorted(seen.unready)}": seen.unready - limited == row.unready,
         f"alerts {sorted(fired)}": fired in (row.alerts, unscraped),
     }
+    if name in STOPS:
+        early = list_fired_alerts(seen.samples, minutes=4.75)
+        results[f"alerts after a return within five minutes {sorted(early)}"] = not early
     print(name)
     for result, is_expected in results.items():
         print(f"  {'ok' if is_expected else 'UNEXPECTED'} {result}", flush=True)

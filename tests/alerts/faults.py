@@ -56,8 +56,24 @@ def restart_all(cluster, _name):
         cluster.wait_ready(cluster.nodes)
 
 
+def stop_one_and_drain_the_rest(cluster, name):
+    cluster.terminate(name)
+    for other in set(cluster.nodes) - {name}:
+        run_command(cluster, "drain", other).check_returncode()
+
+
+def stop_all(cluster, _name):
+    for name in cluster.nodes:
+        cluster.terminate(name)
+
+
+STOPS = {
+    "n1 was stopped without a drain": _call(ChaosCluster.terminate, "n1"),
+    "All nodes were stopped": _call(stop_all, ""),
+    "n1 was stopped, and the others are drained": _call(stop_one_and_drain_the_rest, "n1"),
+}
+"""Faults that begin like routine work. The last one leaves nodes drained."""
 ROUTINE_WORK = {
-    "n1 was stopped cleanly": _call(ChaosCluster.terminate, "n1"),
     "All servers were restarted in turn": _call(restart_all, ""),
     "n1 was drained and stopped": _call(scale_down, "n1"),  # last, because n1 stays drained
 }
@@ -71,15 +87,19 @@ FAULTS = {SOAK_NAMES[name]: each for name, each in SOAK_FAULTS.items()} | {
     "n1 gets no more threads, but needs none": _call(ChaosCluster.exhaust, "n1", "threads"),
 }
 OUTAGE = "The bucket is down"
-EVENTS = [*FAULTS, OUTAGE, *ROUTINE_WORK]
+EVENTS = [*FAULTS, OUTAGE, *STOPS, *ROUTINE_WORK]
+
+
+def _mark_as_planned(events):
+    return {name: each._replace(detectable=False) for name, each in events.items()}
 
 
 def record_events(
     names: list[str], folder: Path, on_recorded: Callable[[str, Recording], object]
 ) -> None:
-    known = FAULTS | {name: each._replace(detectable=False) for name, each in ROUTINE_WORK.items()}
-    if events := {name: each for name, each in known.items() if name in names}:
-        Recorder(events, on_recorded).record()
+    for known in FAULTS | _mark_as_planned(ROUTINE_WORK), _mark_as_planned(STOPS):
+        if events := {name: each for name, each in known.items() if name in names}:
+            Recorder(events, on_recorded).record()
     if OUTAGE in names:
         with run_seaweed(folder) as server:
             outage = FaultScenario("", lambda *_: server.kill())

@@ -93,7 +93,7 @@ def _record_event(cluster: ChaosCluster, load: OpenLoopLoad, event: FaultScenari
     if not event.detectable:  # a drain would wait for the load's pins
         load._unpin_groups(load.held["n1"])
     event.inject(cluster, "n1", "n2")
-    # An operator no longer probes or scrapes a node that was stopped on purpose.
+    # A stopped node leaves the targets of probes and scrapes, as a deleted pod does.
     servers = ["directory", *cluster.nodes]
     gone = [name for name in servers if not (event.detectable or cluster.member(name).alive)]
     load.run(ONSET_S)

@@ -32,6 +32,7 @@ FAILURE = ProbeFailure("broken")
 DATA = Path("data")
 HOST = ProbedHost("linux", (3, 14, 9), (), 10.0, time.gmtime(2_000_000_000), 64 << 20)
 LINE = NodeLine("n1", "tcp://n1:1", 1, True, True, False, False, 8, 0, 0, 0, (), ())
+DRAINED = evolve(LINE, alive=False, ready=False, draining=True, stopped=True)
 NODE = ProbedNode(LINE, frozenset({"process.learns_standbys"}))
 OLD_NODE = ProbedNode(LINE, frozenset())
 STANDBY = ProbedStandby("b:1", 10_000)
@@ -80,7 +81,9 @@ def test_engine_host_needs_no_server_library():
         (OLD_NODE, ""),
         (ProbedNode(evolve(LINE, alive=False)), "warn directory"),
         (ProbedNode(evolve(LINE, ready=False)), "warn directory"),
-        (ProbedNode(evolve(LINE, alive=False, stopped=True, stuck=("a read",))), ""),
+        (ProbedNode(evolve(DRAINED, stuck=("a read",))), ""),
+        (ProbedNode(evolve(DRAINED, missing=True)), "warn directory"),
+        (ProbedNode(evolve(DRAINED, draining=False)), "warn directory"),  # as 0.7 reports a stop
         (ProbedNode(evolve(LINE, stuck=("a read",))), "warn node"),
         (ProbedNode(LINE, frozenset(make_problem_counters(["no socket"]))), "fail node"),
         (ProbedNode(LINE, connect_failure="refused"), "fail node"),
@@ -93,7 +96,9 @@ def test_each_node_problem_has_its_verdict(node, problems):
 @pytest.mark.parametrize(
     ("outcome", "problems"),
     [
-        (ReportedCell(()), "warn directory"),
+        (ReportedCell(()), "fail directory"),
+        (ReportedCell((ProbedNode(evolve(LINE, draining=True)),)), "fail directory"),
+        (ReportedCell((ProbedNode(evolve(LINE, ready=False)),)), "fail directory"),
         (ReportedCell((NODE,), trouble="full"), "fail groups"),
         (ReportedCell((NODE,), is_elected=True), "warn standby"),
         (ReportedCell((NODE,), (STANDBY,), is_elected=True), ""),

@@ -101,6 +101,36 @@ tests:
           - {labels: '{alertname="PinfoldNodeAway", cell="c1"}', value: 1}
           - {labels: '{alertname="PinfoldNotReady", cell="c2"}', value: 1}
 
+  - name: the only node of a cell has five minutes to restart
+    interval: 1m
+    input_series:
+      - {series: 'pinfold_up{cell="back", process="node/n1"}', values: "1 0x4 1x9"}
+      - {series: 'pinfold_failing{cell="back", part="lease", name="n1"}', values: "_ 1x4 stale"}
+      - {series: 'pinfold_nodes_in_service{cell="back"}', values: "1 0x4 1x9"}
+      - {series: 'pinfold_failing{cell="unscraped", part="lease", name="n1"}', values: "_ 1x4 stale"}
+      - {series: 'pinfold_up{cell="down", process="node/n1"}', values: "1 0x14"}
+      - {series: 'pinfold_failing{cell="gone", part="lease", name="n1"}', values: "_ 1x14"}
+      - {series: 'pinfold_nodes_in_service{cell="gone"}', values: "1 0x14"}
+      - {series: 'pinfold_room_in_vain_total{cell="gone"}', values: "0+5x15"}
+    promql_expr_test:
+      - expr: sum by (alertname, cell, severity) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: # the minutes for which each has fired
+          - {labels: '{alertname="PinfoldDown", cell="down", severity="page"}', value: 10}
+          - {labels: '{alertname="PinfoldNoNode", cell="gone", severity="page"}', value: 10}
+          - {labels: '{alertname="PinfoldNodeAway", cell="gone", severity="warn"}', value: 9}
+
+  - name: a standby beside an older leader, or a directory that is not ready, reports no lack of nodes
+    interval: 1m
+    input_series:
+      - {series: 'pinfold_leader{cell="c1", instance="old"}', values: "1x30"}
+      - {series: 'pinfold_leader{cell="c1", instance="new"}', values: "0x30"}
+      - {series: 'pinfold_nodes_in_service{cell="c1", instance="new"}', values: "0x30"}
+      - {series: 'pinfold_ready{cell="c2", process="directory"}', values: "0x30"}
+      - {series: 'pinfold_nodes_in_service{cell="c2"}', values: "0x30"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="PinfoldNoNode"}', eval_time: 25m, exp_samples: []}
+
   - name: no alert fires
     interval: 1m
     input_series:

@@ -101,7 +101,7 @@ def test_alerts_fire_only_under_their_conditions(tmp_path: Path) -> None:
 
 
 def test_every_alert_has_a_runbook_entry_and_a_rule_test() -> None:
-    alerts = re.findall(r"alert: (\w+)", ALERTS)
+    alerts = list(dict.fromkeys(re.findall(r"alert: (\w+)", ALERTS)))
     runbook = (ROOT / "docs" / "operations" / "monitoring.md").read_text()
     assert re.findall(r"^\| `(Pinfold\w+)` \|", runbook, re.MULTILINE) == alerts
     assert set(re.findall(r'alertname="(\w+)"', ALERT_TESTS.read_text())) == set(alerts)

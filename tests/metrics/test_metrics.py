@@ -85,6 +85,7 @@ pinfold_moved_bytes_total
 pinfold_moves_total outcome
 pinfold_node_lapses_total
 pinfold_nodes standing
+pinfold_nodes_in_service
 pinfold_oldest_hold_seconds kind
 pinfold_prefix_chunks_total
 pinfold_prefix_hits_total
@@ -536,6 +537,7 @@ def test_every_metric_is_exercised_by_a_test() -> None:
         + (Path(__file__).parents[1] / "processes/test_streams.py").read_text()
         + Path(__file__).with_name("test_hit_curve.py").read_text()
         + Path(__file__).with_name("test_sizing.py").read_text()
+        + (Path(__file__).parents[1] / "processes/test_absent_nodes.py").read_text()
     )
     assert [
         metric.name for metric in METRICS if f'{metric.name.removeprefix("pinfold_")}"' not in tests

@@ -5,9 +5,7 @@ from hashlib import shake_128
 import pytest
 
 import pinfold
-from pinfold.processes.cluster import LocalCluster
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import make_cli_runner
 from tests.support.waiting import wait_until
 
 
@@ -64,28 +62,3 @@ def test_full_local_cache_keeps_its_used_chunks(tmp_path, ssd):
         serve(cache, OLD[:24] + RECENT + RECENT)
     with pinfold.LocalCache(**options) as cache:
         assert count_usable(cache, RECENT) == 32
-
-
-@pytest.mark.processes
-def test_clean_stop_is_healthy_until_no_node_runs(capfd):
-    options = ClusterOptions(("n1", "n2", "n3"), values={"node.dram": "4MiB"}, stores=())
-    with LocalCluster(options) as cluster:
-        cli = make_cli_runner(capfd, ("--config", str(cluster.config_file), "--timeout", "20s"))
-
-        def wait_for_unhealthy(*names):
-            def is_reached():
-                return cli("status", "--json").data["unhealthy"] == list(names)
-
-            wait_until(is_reached, f"exactly {names} are unhealthy")
-
-        cluster.terminate("n1")
-        cluster.terminate("directory")
-        cluster.restart("directory")
-        wait_for_unhealthy()
-        assert "n1           stopped" in cli("status").out
-        cluster.kill("n2")
-        wait_for_unhealthy("n2")
-        cli("drain", "n2")
-        wait_for_unhealthy()
-        cluster.terminate("n3")
-        wait_for_unhealthy("n1", "n2", "n3")

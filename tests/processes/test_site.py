@@ -145,8 +145,9 @@ def test_doctor_accepts_the_port_of_a_running_cell(tmp_path, capfd):
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as process:
         try:
             assert b"ready" in process.stdout.readline()
-            assert "\nok    port" not in cli(*config, "doctor").out
-            report = cli(*config, "--set", f"directory.bind=:{port}", "doctor").out
+            # The cell has no node, which fails another check.
+            assert "\nok    port" not in cli(*config, "doctor", code=1).out
+            report = cli(*config, "--set", f"directory.bind=:{port}", "doctor", code=1).out
             assert "in use by the running directory" in report
         finally:
             process.kill()

@@ -56,8 +56,19 @@ def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
     return False
 
 
-def is_away_on_purpose(state: DirectoryState, name: NodeName) -> bool:
-    """Return whether a node has stopped cleanly, or is drained and no longer expected back."""
+def is_node_ready(state: DirectoryState, name: NodeName) -> bool:
+    """Return whether a node has reported its copies, receives orders, and is not shutting down."""
+    link = state.membership.links.get(name)
+    return (
+        link is not None
+        and link.ready
+        and not link.is_stopping
+        and not does_node_report_component_failure(state, name, Part.INBOUND)
+    )
+
+
+def is_node_stopped(state: DirectoryState, name: NodeName) -> bool:
+    """Return `NodeLine.stopped`. Health checks use `Node.is_missing` instead."""
     node = state.nodes[name]
     is_drained = node.retired or (node.draining and name not in state.copies_at)
     return not node.alive and (node.stopped or is_drained)

@@ -193,8 +193,11 @@ class Node(StoredRecord):
 
     @property
     def is_missing(self) -> bool:
-        """Whether the node is down, although it was neither stopped cleanly nor drained."""
-        return not (self.alive or self.stopped or self.draining)
+        """Whether the node is down without a finished drain, which alone shows intent.
+
+        A clean stop does not: an evicted pod gets the same signal.
+        """
+        return not (self.alive or self.retired)
 
 
 @define

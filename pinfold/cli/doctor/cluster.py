@@ -171,7 +171,7 @@ def _judge_cell(cell: ProbedCell, config: Config) -> list[Finding]:
 
 
 def _judge_reported_cell(cell: ReportedCell, endpoint: str, settings: Settings) -> list[Finding]:
-    nodes = [node for node in cell.nodes if not node.line.stopped]
+    nodes = [node for node in cell.nodes if not node.line.is_retired]
     findings = [_judge_readiness(nodes, endpoint), *map(_judge_standby, cell.standbys)]
     if cell.is_elected and not cell.standbys:
         findings.append(Finding("standby", WARN, "no standby is ready: start another directory"))
@@ -192,8 +192,11 @@ def _judge_readiness(nodes: list[ProbedNode], endpoint: str) -> Finding:
     ready_count = len(nodes) - len(missing)
     summary = f"{endpoint} is reachable; {ready_count} of {len(nodes)} nodes are ready"
     if missing:
-        return Finding("directory", WARN, f"{summary}, but not {', '.join(missing)}")
-    return Finding("directory", OK if nodes else WARN, summary)
+        summary += f", but not {', '.join(missing)}"
+    if not any(node.line.is_in_service for node in nodes):
+        remedy = "start one, or run `pinfold drain NODE --off`"
+        return Finding("directory", FAIL, f"{summary}; no node accepts puts: {remedy}")
+    return Finding("directory", WARN if missing else OK, summary)
 
 
 def _judge_standby(standby: ProbedStandby) -> Finding:

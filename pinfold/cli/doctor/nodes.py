@@ -23,7 +23,7 @@ class ProbedNode:
 def probe_node(line: NodeLine, key: KeyPair | None, timeout_ms: int) -> ProbedNode:
     from pinfold.processes import probe
 
-    if line.stopped or not line.alive:
+    if not line.alive:
         return ProbedNode(line)
     if failure := probe.describe_connect_failure(line.address):
         return ProbedNode(line, connect_failure=failure)

@@ -226,6 +226,7 @@ def check_status_describes_nodes(step: Step) -> None:
             ready=link.ready and not is_stopping(link) and (Part.INBOUND, "") not in symptoms,
             draining=node.draining,
             stopped=not node.alive and (node.stopped or node.retired or is_drained),
+            missing=not (node.alive or node.retired),
             store=False,
             capacity=node.capacity,
             quarantined=count_withheld_slots(state, node.name),

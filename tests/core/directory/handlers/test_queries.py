@@ -416,7 +416,9 @@ def test_status_reports_every_node_store_and_total() -> None:
     symptoms = (Symptom(Part.INBOUND, "", "fails"),)
     lines = (
         NodeLine(*first, True, False, False, False, 100, 5, 15, 2, tiers, ("x",), symptoms),
-        NodeLine(*second, False, False, True, False, 100, 0, 0, 0, (), (), stopped=True),
+        NodeLine(
+            *second, False, False, True, False, 100, 0, 0, 0, (), (), stopped=True, missing=True
+        ),
         NodeLine(STORE, Peer(""), 0, True, True, False, True, 9, 3, 0, 1, (), ()),
     )
     limits = tuple(TenantLimits(name, 1) for name in "*tu")

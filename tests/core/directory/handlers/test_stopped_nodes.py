@@ -4,7 +4,7 @@ import pytest
 
 from pinfold.core import commands, effects
 from pinfold.core.evolve import evolve
-from tests.support.directory_harness import N1, DirectoryHarness
+from tests.support.directory_harness import CLIENT, N1, DirectoryHarness
 
 
 def is_stored_as_stopped(world):
@@ -38,10 +38,34 @@ def test_stop_is_not_recorded_while_a_standby_cannot_read_it():
     assert not is_stored_as_stopped(world)
 
 
-def test_crash_is_a_fault_after_an_older_directory_has_registered_the_node():
+def test_crash_is_no_stop_after_an_older_directory_has_registered_the_node():
     world = DirectoryHarness()
     # That directory keeps the field of an earlier stop, because it does not know it.
     world.store.commit([(effects.NODES, N1, evolve(world.state.nodes[N1], stopped=True))])
     world.restart()
     world.expire_node_lease(N1)
-    assert world.state.nodes[N1].is_missing
+    assert not is_stored_as_stopped(world)
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+@pytest.mark.parametrize("drain", ["none", "unfinished", "finished", "afterward", "undone"])
+def test_status_and_purges_excuse_only_a_finished_drain(drain, is_clean):
+    world = DirectoryHarness()
+    if drain == "unfinished":
+        world.create("A", N1)  # the end of the lease drops this copy, so the node looks empty
+    if drain in ("unfinished", "finished", "undone"):
+        world.execute(commands.Drain(N1))
+    if is_clean:
+        world.send_heartbeat(N1, last=True)
+    else:
+        world.expire_node_lease(N1)
+    if drain in ("afterward", "undone"):
+        world.execute(commands.Drain(N1, on=drain == "afterward"))
+    world.execute(commands.Purge("other", ""))
+    world.advance(4_000)
+    status = world.run_query(commands.Status(CLIENT, ""))
+    line = status.nodes[0]
+    is_intended = drain in ("finished", "afterward")
+    assert line.is_retired == is_intended
+    assert line.missing == bool(status.purges) == (not is_intended)
+    assert line.stopped == (is_clean or line.draining)
