@@ -427,6 +427,10 @@ class Awaited:
     run: GroupId = added_field(NO_RUN)
     relay: Peer = added_field(Peer(""))
     """For `"relayed"`, the address of the node that serves reads of the shared store's copy."""
+    missing_nodes: tuple[NodeName, ...] = added_field(())
+    """If waiting for a purge timed out, the nodes that must be started or drained to end it."""
+    skipped_disks: tuple[NodeName, ...] = added_field(())
+    """For `"purged"`, the nodes that run without their disk, which may still have the data."""
 
 
 @define
@@ -581,6 +585,8 @@ class PendingPurge:
     model: str
     revision: str
     waiting_for: str
+    missing_nodes: tuple[NodeName, ...] = added_field(())
+    """The nodes that must be started or drained before the purge can finish."""
 
 
 @define

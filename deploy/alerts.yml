@@ -200,6 +200,11 @@ groups:
         labels: {severity: warn}
         annotations: {summary: "a {{ $labels.kind }} has been held for {{ $value | humanizeDuration }}"}
 
+      - alert: PinfoldOldPurge
+        expr: max by (cell) (pinfold_oldest_purge_seconds) > 15 * 60
+        labels: {severity: warn}
+        annotations: {summary: "a purge has not finished after {{ $value | humanizeDuration }}"}
+
       - alert: PinfoldStrangers
         expr: >
           sum by (cell, process) (rate(pinfold_dropped_messages_total[5m])) > 0.1

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import click
 
@@ -23,7 +24,10 @@ from pinfold.cli.common import (
 from pinfold.cli.data import describe_group
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
+from pinfold.core.client.calls import Failed
+from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
+from pinfold.metrics.problems import describe_purge_wait
 from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(
@@ -47,6 +51,21 @@ STALL_POLL_MS = 2_000
 DRAIN_PAUSE_S = 0.01
 POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
+
+
+@contextmanager
+def _explain_lost_contact(operation: str) -> Iterator[None]:
+    """Wrap the wait for an accepted operation. A failed query would report "no effect"."""
+    try:
+        yield
+    except CallFailed as failed:
+        if failed.refusal.reason not in ("DeadlineReached", "Unreachable", "BreakerOpen"):
+            raise
+        unknown = CallFailed(Failed(Refusal("DeadlineReached"), definite=False))
+        unknown.add_note(
+            f"the {operation} was accepted, but the directory did not report its outcome in time"
+        )
+        raise unknown from failed
 
 
 @click.command("move")
@@ -107,6 +126,7 @@ def run_move_command(
         )
 
 
+@_explain_lost_contact("migration")
 def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
     """Wait for a move, and return `done`, `moving` on timeout, or the reason why it failed."""
     query = commands.Await(conn.config.client, "", "settled", accepted.group, accepted.move)
@@ -169,9 +189,10 @@ def run_evict_command(
         )
         outcome = "waiting" if accepted.waiting else "evicting"
         if wait:
-            awaited: answers.Awaited = conn.send_query(
-                commands.Await(conn.config.client, "", "gone", group)
-            )
+            with _explain_lost_contact("eviction"):
+                awaited: answers.Awaited = conn.send_query(
+                    commands.Await(conn.config.client, "", "gone", group)
+                )
             outcome = "gone" if awaited.outcome == "gone" else outcome
     for cell in conn.unresponsive_cells:
         cli.print_progress(
@@ -200,8 +221,8 @@ def _wait_with_progress(
     conn: CliConnection,
     query: commands.Await,
     format_progress: Callable[[answers.Awaited], str],
-) -> str:
-    """Wait for a purge or drain, print its progress, and return its outcome.
+) -> answers.Awaited:
+    """Wait for a purge or drain, print its progress, and return its result.
 
     The total wait is unlimited unless the --timeout flag was given. A `client.timeout` from the
     configuration limits only each individual call.
@@ -212,7 +233,7 @@ def _wait_with_progress(
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
-                return awaited.outcome
+                return awaited
             message = format_progress(awaited)
         except CallFailed as failed:
             if (
@@ -228,21 +249,34 @@ def _wait_with_progress(
         step_ms = min(step_ms, remaining_ms)
 
 
-def wait_for_purge(cli: CliContext, conn: CliConnection, accepted: answers.PurgeAccepted) -> str:
+@_explain_lost_contact("purge")
+def wait_for_purge(
+    cli: CliContext, conn: CliConnection, accepted: answers.PurgeAccepted
+) -> answers.Awaited:
     query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
     return _wait_with_progress(
-        cli, conn, query, lambda last: f"the purge continues and waits for {last.waiting_for}"
+        cli, conn, query, lambda last: f"the purge continues and {describe_purge_wait(last)}"
     )
 
 
 def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait: bool) -> None:
     outcome = "evicting"
+    skipped: tuple[NodeName, ...] = ()
     with CliConnection(cli) as conn:
         accepted: answers.PurgeAccepted = conn.send_command(commands.Purge(tenant, model, revision))
         if wait:
-            outcome = wait_for_purge(cli, conn, accepted)
+            result = wait_for_purge(cli, conn, accepted)
+            outcome = result.outcome
+            skipped = result.skipped_disks
     document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
-    cli.print_result(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
+    summary = f"{tenant} {model}{revision and '@'}{revision} {outcome}"
+    if skipped:
+        summary += f", except on the disk of {', '.join(skipped)}"
+    remedies = [
+        f"{node} runs without its disk: wipe that, or start the node with it and purge again"
+        for node in skipped
+    ]
+    cli.print_result({**document, "skipped_disks": skipped}, lambda: [summary, *remedies])
 
 
 @click.command("replicate")
@@ -292,6 +326,7 @@ def run_replicate_command(
         raise make_refusal("TierFailed", f"replication to {target} was aborted")
 
 
+@_explain_lost_contact("replication")
 def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> str:
     """Poll a new replica, and return `done`, `failed`, or `copying` on timeout."""
     deadline_ms = monotonic_ms() + conn.config.timeout_ms
@@ -350,42 +385,42 @@ def run_drain_command(
             monotonic_ms() + conn.config.timeout_ms if off and wait else 0,
             min(stall, conn.config.timeout_ms),
         )
-
-        def fetch_node_lines() -> list[answers.NodeLine]:
-            return [line for line in conn.fetch_status().nodes if line.node == name]
-
-        def format_progress(_last: answers.Awaited) -> str:
-            try:
-                lines = fetch_node_lines()
-            except CallFailed as failed:
-                if failed.refusal.reason != "Forbidden":
-                    raise
-                return f"{name} is still draining"  # a node's key may not use `status`
-            hint = (
-                ""
-                if all(line.alive for line in lines)
-                else ". It is unreachable: start it, or pass --forget"
-            )
-            left = sum(line.copies for line in lines)
-            return f"{name} is still draining: {left} copies are left{hint}"
-
-        if forget and any(line.draining for line in fetch_node_lines()):
+        if forget and any(line.draining for line in _fetch_node_lines(conn, name)):
             raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
         if stall:
             outcome = _wait_while_drain_advances(
                 cli, conn, name, accepted.copies, started_ms, stall
             )
         elif wait and not off and not forget:
-            outcome = _wait_with_progress(
-                cli,
-                conn,
-                commands.Await(conn.config.client, "", "drained", node=name),
-                format_progress,
-            )
+            outcome = _wait_for_drain(cli, conn, name)
     document = {"node": name, "outcome": outcome, "copies": accepted.copies}
     cli.print_result(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
 
+@_explain_lost_contact("drain")
+def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeLine]:
+    return [line for line in conn.fetch_status().nodes if line.node == node]
+
+
+@_explain_lost_contact("drain")
+def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> str:
+    def format_progress(_last: answers.Awaited) -> str:
+        try:
+            lines = _fetch_node_lines(conn, node)
+        except CallFailed as failed:
+            if failed.refusal.reason != "Forbidden":
+                raise
+            return f"{node} is still draining"  # a node's key may not use `status`
+        progress = f"{node} is still draining: {sum(line.copies for line in lines)} copies are left"
+        if all(line.alive for line in lines):
+            return progress
+        return f"{progress}. It is unreachable: start it, or pass --forget"
+
+    query = commands.Await(conn.config.client, "", "drained", node=node)
+    return _wait_with_progress(cli, conn, query, format_progress).outcome
+
+
+@_explain_lost_contact("drain")
 def _wait_while_drain_advances(
     cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
 ) -> str:
@@ -449,7 +484,8 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
     with CliConnection(cli) as conn:
         deadline_ms = _compute_wait_deadline_ms(cli, conn)
         report_ms = monotonic_ms() + PROGRESS_MS
-        while (left := conn.send_command(commands.DrainRuns(not off)).copies) and not off:
+        left = conn.send_command(commands.DrainRuns(not off)).copies
+        while left and not off:
             message = f"{left} runs are left; held ones are evicted after their release"
             if monotonic_ms() >= deadline_ms:
                 raise make_refusal("Pinned", message)
@@ -457,6 +493,8 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
                 cli.print_progress(message)
                 report_ms += PROGRESS_MS
             time.sleep(DRAIN_PAUSE_S)
+            with _explain_lost_contact("drain"):
+                left = conn.send_command(commands.DrainRuns()).copies
     outcome = "stored again" if off else "drained"
     cli.print_result({"outcome": outcome, "runs": left}, lambda: [f"runs {outcome}"])
 

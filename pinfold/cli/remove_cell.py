@@ -107,12 +107,14 @@ def _purge_running_cell(cli: CliContext) -> list[str]:
             conn.send_command(commands.Drain(line.node))
         # Any purge also erases freed memory and unrecorded objects, so an empty cell needs one.
         tenants = _list_some_tenants(conn) or {"default"}
+        skipped = set[str]()
         while tenants:
             for purge in [conn.send_command(commands.Purge(each, "")) for each in tenants]:
-                wait_for_purge(cli, conn, purge)
+                skipped.update(wait_for_purge(cli, conn, purge).skipped_disks)
             tenants = _list_some_tenants(conn)
     return [
         *(f"erase the disk of {line.node}, which is down" for line in nodes if not line.alive),
+        *(f"erase the disk of {node}, which runs without it" for node in sorted(skipped)),
         "stop the cell's servers, and repeat this command before you reuse the cell's name",
     ]
 

@@ -49,7 +49,12 @@ from pinfold.metrics.latency import (
     compute_stage_latencies,
     find_slowest_stage,
 )
-from pinfold.metrics.problems import get_cell_reports, list_silent_nodes, list_unhealthy
+from pinfold.metrics.problems import (
+    describe_purge_wait,
+    get_cell_reports,
+    list_silent_nodes,
+    list_unhealthy,
+)
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
 from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
@@ -318,7 +323,7 @@ def _format_status(
         lines.append(f"{report.under_replicated} groups have fewer copies than requested")
     for purge in report.purges:
         selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
-        lines.append(f"the purge of {selection} waits for {purge.waiting_for}")
+        lines.append(f"the purge of {selection} {describe_purge_wait(purge)}")
     if report.unreachable_chunks:
         lines.append(
             f"{report.unreachable_chunks} chunks are unreachable: an earlier one is missing"

@@ -26,10 +26,11 @@ from pinfold.core.commands import Command, Locate
 from pinfold.core.directory.records import health, members
 from pinfold.core.directory.records.quotas import quota_of, record_limit_of
 from pinfold.core.directory.records.table import MOVING
-from pinfold.core.directory.state import DirectoryConfig, DirectoryState, GroupRecord, Hold
+from pinfold.core.directory.state import DirectoryConfig, DirectoryState, GroupRecord, Hold, Purged
 from pinfold.core.effects import (
     GROUPS,
     HOLDS,
+    PURGES,
     CloneInstance,
     ListStore,
     LoadBlocks,
@@ -188,7 +189,7 @@ CORRECTION_MAX: Final = 65_536
 class DirectoryStats(Stats):
     """Directory statistics, with holds and moves derived from the persisted records.
 
-    The ages of holds and moves are reset by a restart.
+    The ages of holds, moves and purges are reset by a restart.
     """
 
     def __init__(self) -> None:
@@ -198,6 +199,8 @@ class DirectoryStats(Stats):
         self._corrections = dict.fromkeys(CORRECTED, 0)
         self._reported: dict[str, tuple[int, int]] = {}
         """Each corrected counter's last value, before and after its correction."""
+        self._purges: dict[str, int] = {}
+        """When each unfinished purge was first seen."""
         self.reset_for_term((), 0)
 
     def correct_hit_counts(self, counters: dict[str, int]) -> dict[str, int]:
@@ -221,6 +224,18 @@ class DirectoryStats(Stats):
         for hold in holds:
             self._track_hold(hold.id, hold, now_us)
 
+    def load_purges(self, purges: Mapping[str, Purged], now_us: int) -> None:
+        """Track exactly the stored purges. They keep their age over the terms of this process."""
+        for name in [*self._purges, *purges]:
+            self._track_purge(name, purges.get(name), now_us)
+
+    def _track_purge(self, name: str, purge: Purged | None, now_us: int) -> None:
+        if purge is None or purge.gone:
+            self._purges.pop(name, None)
+        else:
+            # A timer that repeats a blocked purge must not hide its age.
+            self._purges.setdefault(name, now_us)
+
     def record_responses(
         self, kind: str, requests: Iterable[tuple[Peer, Any, int]], now_us: int
     ) -> None:
@@ -236,7 +251,7 @@ class DirectoryStats(Stats):
                 )
 
     def observe_state_machine_step(self, event: Any, ready: Ready, now_us: int) -> None:
-        """Record the hits and misses of one step, and its changes to holds and moves."""
+        """Record the hits and misses of one step, and its changes to holds, moves and purges."""
         if type(event) is Locate and ready.reply:
             response = ready.reply[0].message.answer
             missing = (
@@ -262,6 +277,8 @@ class DirectoryStats(Stats):
                 self._track_hold(key, record, now_us)
             elif table == GROUPS:
                 self._track_move(key, record, now_us)
+            elif table == PURGES:
+                self._track_purge(key, record, now_us)
 
     def _track_hold(self, key: HoldId, hold: Hold | None, now_us: int) -> None:
         protected = 0 if hold is None or hold.lost else len(hold.run) - hold.run.count(NO_COPY) or 1
@@ -319,6 +336,7 @@ class DirectoryStats(Stats):
         values["chunks"] = members.count_chunks(state)
         values |= {"groups": len(state.groups), "sessions": len(state.sessions)}
         values |= {f"failing.{part}.{name}": 1 for part, name in _iter_failing_parts(state)}
+        values["oldest_purge_us"] = now_us - min(self._purges.values(), default=now_us)
         for bucket, count in state.evictor.victims_by_idle_time.items():
             values[f"eviction_idle/{bucket}"] = count
         # In microseconds, a busy cell's sum would soon exceed the integers of a message.

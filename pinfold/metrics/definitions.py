@@ -160,6 +160,13 @@ METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
             "process.in_service",
             "Nodes that are ready and not drained. Without one, every put fails.",
         ),
+        _make_gauge(
+            "oldest_purge_seconds",
+            _DIRECTORY_ONLY,
+            "process.oldest_purge_us",
+            "Age of the oldest unfinished purge, capped at the leader's uptime.",
+            divisor=1_000_000,
+        ),
         _make_counter(
             "failed_commits",
             _DIRECTORY_ONLY,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pinfold.core.answers import StatusReport
+from pinfold.core.answers import Awaited, PendingPurge, StatusReport
 from pinfold.core.ids import NodeName
 from pinfold.loops.node_problems import list_node_problems
 from pinfold.metrics.definitions import DIRECTORY, NODE, ProcessCounters
@@ -37,6 +37,8 @@ def list_unhealthy(report: StatusReport, samples: Samples) -> list[str]:
     names = {*_list_cells_without_service(report), *list_silent_nodes(report, samples)}
     if report.trouble:
         names.add(DIRECTORY)
+    # After a restart with in-memory metadata, only a purge still knows of an absent node.
+    names.update(node for purge in report.purges for node in purge.missing_nodes)
     for line in report.nodes:
         if line.is_retired:
             continue
@@ -46,3 +48,14 @@ def list_unhealthy(report: StatusReport, samples: Samples) -> list[str]:
         if list_node_problems(samples.get(f"{NODE}/{line.node}", {})):
             names.add(line.node)
     return sorted(names)
+
+
+def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
+    """Return what a purge waits for, with the remedy if that is a node that is down."""
+    if not purge.missing_nodes:
+        return f"waits for {purge.waiting_for}"
+    first, *others = purge.missing_nodes
+    if not others:
+        return f"waits for {first}: start it or, if it is gone, run `pinfold drain {first}`"
+    names = ", ".join(purge.missing_nodes)
+    return f"waits for {names}: start each or, if it is gone, run `pinfold drain NODE`"

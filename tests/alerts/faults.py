@@ -62,6 +62,11 @@ def stop_one_and_drain_the_rest(cluster, name):
         run_command(cluster, "drain", other).check_returncode()
 
 
+def stop_and_purge(cluster, name):
+    cluster.terminate(name)
+    run_command(cluster, "evict", "--tenant", "former", "--no-wait").check_returncode()
+
+
 def stop_all(cluster, _name):
     for name in cluster.nodes:
         cluster.terminate(name)
@@ -69,6 +74,7 @@ def stop_all(cluster, _name):
 
 STOPS = {
     "n1 was stopped without a drain": _call(ChaosCluster.terminate, "n1"),
+    "n1 was stopped, and a purge waits for it": _call(stop_and_purge, "n1"),
     "All nodes were stopped": _call(stop_all, ""),
     "n1 was stopped, and the others are drained": _call(stop_one_and_drain_the_rest, "n1"),
 }

@@ -13,6 +13,8 @@ from tests.alerts.recording import Sample
 RULES = Path(__file__).parents[2] / "deploy" / "alerts.yml"
 SCRAPE_S = 15
 QUIET_SCRAPES = 40
+AGES = ("pinfold_oldest_purge_seconds",)
+"""Gauges that grow like counters while a fault lasts."""
 
 
 def _scrape(samples: list[Sample]) -> tuple[list[dict[str, float]], set[str]]:
@@ -28,7 +30,8 @@ def _scrape(samples: list[Sample]) -> tuple[list[dict[str, float]], set[str]]:
                     labels = {"job": "pinfold", "instance": each.labels["process"], **each.labels}
                     text = ",".join(f"{key}={json.dumps(value)}" for key, value in labels.items())
                     values[name := f"{each.name}{{{text}}}"] = float(each.value)
-                    gauges.update([name] * (family.type == "gauge"))
+                    if family.type == "gauge" and family.name not in AGES:
+                        gauges.add(name)
             # A process that does not respond fails its scrape.
             for process, counters in samples[len(scrapes)][1].items():
                 target = f'job="pinfold",instance="{process}"'

@@ -370,9 +370,9 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
     cli("pin", "--session", "stays", group)
 
     def try_draining() -> CliResult | None:
-        """Return None if the directory did not respond within the short timeout (code 4)."""
+        """Return None if the directory did not respond within the short timeout."""
         result = cli("drain", "n1", "--wait", "--timeout", "300ms", code=None)
-        return None if result.code == 4 else result
+        return None if result.code in (3, 4) else result
 
     unfinished = wait_until(try_draining, "the directory responds in time")
     assert (unfinished.code, "n1 is still draining" in unfinished.err) == (1, True)

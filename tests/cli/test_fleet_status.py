@@ -2,7 +2,8 @@
 
 from pinfold.cli.status import _estimate_hit_rates_by_cell, _format_status
 from pinfold.client.cells import merging
-from pinfold.core.answers import StatusReport
+from pinfold.core.answers import Awaited, StatusReport
+from pinfold.core.ids import Reason
 
 
 def make_report(counters):
@@ -47,3 +48,12 @@ def test_healthy_cell_does_not_hide_failover_warnings():
     assert [
         at for at, line in enumerate(lines) if "no standby" in line or "near its quota" in line
     ] == [6, 7]
+
+
+def test_purge_result_names_the_nodes_of_every_cell():
+    for outcome, field in ("purged", "skipped_disks"), ("timeout", "missing_nodes"):
+        results = {
+            cell: Awaited(b"", outcome, -1, 0, Reason.NONE, **{field: (f"{cell}/n1",)})
+            for cell in ("c1", "c2")
+        }
+        assert getattr(merging.merge_await_responses(results), field) == ("c1/n1", "c2/n1")

@@ -36,7 +36,7 @@ def test_copies_are_repaired_after_a_term_of_the_old_release(release):
         wait_until(lambda: cache.status().under_replicated >= 3)
         cache.purge("nobody")
         status = run("status")
-        assert "the purge of nobody waits for an inventory from" in status
+        assert "the purge of nobody waits for gone: start it" in status
         assert run("drain", "gone", "--forget").startswith("gone forgotten")
         wait_until(lambda: not (cache.status().under_replicated or cache.status().purges))
         for key in keys:

@@ -31,6 +31,7 @@ tests:
       - {series: 'pinfold_room_in_vain_total', values: "0+5x30"}
       - {series: 'pinfold_shed_messages_total{process="directory"}', values: "0+5x30"}
       - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "30000+60x30"}
+      - {series: 'pinfold_oldest_purge_seconds', values: "0x9 60+60x20"}
       - {series: 'pinfold_dropped_messages_total{process="node/n1"}', values: "0+60x30"}
       - {series: 'pinfold_leader{job="a", directory="d1"}', values: "0x30"}
       - {series: 'pinfold_leader{job="b", directory="d1"}', values: "1x30"}
@@ -59,6 +60,7 @@ tests:
           - {labels: '{alertname="PinfoldNodeAway"}', value: 1}
           - {labels: '{alertname="PinfoldNotReady"}', value: 1}
           - {labels: '{alertname="PinfoldOldHold"}', value: 1}
+          - {labels: '{alertname="PinfoldOldPurge"}', value: 1}
           - {labels: '{alertname="PinfoldOverloaded"}', value: 1}
           - {labels: '{alertname="PinfoldRot"}', value: 1}
           - {labels: '{alertname="PinfoldUnderReplicated"}', value: 1}
@@ -148,6 +150,7 @@ tests:
       - {series: 'pinfold_refusals_total{reason="NoSpace"}', values: "0+5x30"}
       - {series: 'pinfold_room_in_vain_total', values: "7x30"}
       - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "0+60x30"}
+      - {series: 'pinfold_oldest_purge_seconds', values: "840x30"}
       - {series: 'pinfold_hits_total{process="node/old"}', values: "0+10x30"}
       - {series: 'pinfold_hits_total{process="node/new"}', values: "0+1x30"}
       - {series: 'pinfold_chunk_hits_total{process="node/new"}', values: "0+20x30"}

@@ -87,6 +87,7 @@ pinfold_node_lapses_total
 pinfold_nodes standing
 pinfold_nodes_in_service
 pinfold_oldest_hold_seconds kind
+pinfold_oldest_purge_seconds
 pinfold_prefix_chunks_total
 pinfold_prefix_hits_total
 pinfold_queue_seconds at

@@ -2,7 +2,10 @@
 
 import pytest
 
+import pinfold
+from pinfold.cli.calls import CliConnection
 from pinfold.metrics import METRICS
+from tests.support.live_folders import read_files
 from tests.support.processes import make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
 
@@ -44,3 +47,73 @@ def test_checks_and_metrics_follow_a_shrinking_fleet(capfd):
         expect([], "ok", away=0, in_service=1)
         cli("drain", "n2")
         expect(["cell main"], "fail", away=0, in_service=0)
+
+
+@pytest.mark.parametrize("store", ["lmdb", "memory"])
+def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
+    with make_small_cluster("n1", "n2", directory__store=store) as cluster:
+        cli = make_site_cli(capfd, cluster)
+        remedy = "waits for main/n2: start it or, if it is gone, run `pinfold drain main/n2`"
+        cluster.terminate("n2")
+        wait_until(lambda: remedy in cli("evict", "--tenant=t", "--timeout=500ms", code=None).err)
+        age = read_gauge(cluster, "oldest_purge_seconds")
+        for tenant in "t", "later":
+            cli("evict", "--tenant", tenant, "--no-wait")
+        assert read_gauge(cluster, "oldest_purge_seconds") > age > 0
+        cluster.restart("directory")
+        cluster.wait_ready(["n1"])
+        assert remedy in cli("status", "--check", code=1).out
+        assert read_gauge(cluster, "oldest_purge_seconds") > 0
+        cli("drain", "main/n2")
+        wait_until(lambda: read_gauge(cluster, "oldest_purge_seconds") == 0)
+        assert cli("status", "--json").data["purges"] == []
+
+
+def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):
+    secret = b"secret" * 100
+    with make_small_cluster("n1", "n2", directory__repair="100ms") as cluster:
+        cli = make_site_cli(capfd, cluster)
+
+        def is_on_disk():
+            return any(secret in each for each in read_files(cluster.data / "n1" / "ssd").values())
+
+        with pinfold.connect(cluster.endpoint) as cache:
+            key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
+            cache.put_cache(key, [secret], node="n1", tier=pinfold.Tier.SSD)
+        diskless = cluster.environment("n1") | {"PINFOLD_NODE_SSD": "0"}
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster, "environment", lambda _: diskless)
+            cluster.restart("n1")
+        assert "purged, except on the disk of main/n1\n" in cli("evict", "--tenant=t").out
+        assert cli("evict", "--tenant=t", "--json").data["skipped_disks"] == ["main/n1"]
+        assert is_on_disk()
+        cluster.restart("n1")
+        assert cli("evict", "--tenant=t").out == "t  purged\n"
+        assert not is_on_disk()
+
+
+def test_accepted_command_never_claims_to_have_had_no_effect(capfd, monkeypatch):
+    send_query = CliConnection.send_query
+
+    def ask_paused_directory(conn, query, _timeout_ms=0):
+        cluster.pause("directory")
+        try:
+            return send_query(conn, query, 20)
+        finally:
+            cluster.resume("directory")
+
+    monkeypatch.setattr(CliConnection, "send_query", ask_paused_directory)
+    with make_small_cluster("n1", "n2") as cluster:
+        cli = make_site_cli(capfd, cluster)
+        put = "put", str(cluster.config_file), "--node=n1", "--model"
+        moved, replicated, evicted = [cli(*put, model).out.strip() for model in "abc"]
+        for command in (
+            ["move", moved, "n2"],
+            ["replicate", replicated, "n2"],
+            ["evict", evicted],
+            ["evict", "--tenant=t"],
+            ["drain", "n1", "--wait"],
+        ):
+            error = cli(*command, code=3).err
+            assert "was accepted" in error
+            assert "no effect" not in error

@@ -228,7 +228,7 @@ def test_delayed_deletion_spares_object_recovered_by_restore(capfd):
         purge = ("evict", "--tenant", "other", "--timeout", "1s")
         result = make_cli_runner(capfd)("--endpoints", cluster.endpoint, *purge, code=None)
         assert result.code != 0, "the purge must not complete while n1 is paused"
-        return result.code == 1 and result.err.endswith("waits for an inventory from n1\n")
+        return result.code == 1 and "waits for n1: start it" in result.err
 
     with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
         with pinfold.connect(cluster.endpoint) as cache:

@@ -101,4 +101,9 @@ def merge_evict_responses(responses: Sequence[Any]) -> Any:
 
 def merge_await_responses(responses: Mapping[str, answers.Awaited]) -> answers.Awaited:
     name, answer = max(responses.items(), key=lambda item: item[1].outcome == "timeout")
-    return evolve(answer, waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}")
+    return evolve(
+        answer,
+        waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}",
+        missing_nodes=tuple(node for each in responses.values() for node in each.missing_nodes),
+        skipped_disks=tuple(node for each in responses.values() for node in each.skipped_disks),
+    )

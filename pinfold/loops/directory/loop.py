@@ -238,6 +238,7 @@ class DirectoryLoop:
         state.tenants.update({each.tenant: each for each in self._first_limits})
         self.machine = Directory(self._config, state)
         self.stats.reset_for_term(state.holds.values(), self._host.clock_us())
+        self.stats.load_purges(state.purges, self._host.clock_us())
         self.driver = self._make_driver(
             self.machine, store=store, wire=SafeSender(self._wire, self.log)
         )

@@ -302,6 +302,8 @@ def check_status_explains_purges(step: Step) -> None:
         )
         for name in erasing or dead:
             require(name in text, "QUERY-2", "{!r} omits {}", text, name)
+        named = [name for name in purge.missing_nodes if name in state.nodes]
+        require(named == sorted(dead), "QUERY-2", "{} does not name exactly {}", purge, dead)
 
 
 def _list_erasing_nodes(state: DirectoryState) -> list[NodeName]:

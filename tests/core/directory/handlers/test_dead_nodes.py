@@ -43,7 +43,9 @@ def test_draining_dead_node_releases_purge(case):
     world.advance(3_000)
     if pin:
         world.execute(commands.Unpin(pin))
-    assert fetch_status(world).purges == (PendingPurge("t", "m", "", "an inventory from n2"),)
+    assert fetch_status(world).purges == (
+        PendingPurge("t", "m", "", "an inventory from n2", (N2,)),
+    )
     world.execute(commands.Drain(N2))
     world.restart()
     world.register(N1)

@@ -24,7 +24,7 @@ from pinfold.core.directory.state import (
 )
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import RETIRING, CopyId, NodeName, Reason, State, Tier
-from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
+from pinfold.core.reports import Condition, InventoryEntry, StoreScanned, TierFill
 from tests.support.bare_directory import NOW, add_node, make_context
 from tests.support.directory_harness import (
     CLIENT,
@@ -578,3 +578,17 @@ def test_first_pass_evicts_idle_groups_and_defers_held_ones_once() -> None:
         assert purging._purge_group(ctx, d.get_group(name), Purged("t", "m", revision="1"))
     assert (d.get_group("a").reason, d.get_group("b").leaving) == (Reason.EVICTED, True)
     assert (len(ctx.persist), d.state.counters) == (2, {"evictions_asked": 1})
+
+
+def test_only_a_disk_that_was_left_out_counts_as_skipped() -> None:
+    state = make_context().state
+    memory = TierFill(Tier.DRAM, 1, 0)
+    for name, cluster, tiers in (
+        ("left out", "c", (memory,)),
+        ("in use", "c", (memory, TierFill(Tier.SSD, 1, 0))),
+        ("never had one", "", (memory,)),
+        ("not heard from", "c", ()),
+    ):
+        state.marks[name] = Mark(cluster)
+        state.membership.links[name] = NodeLink(tiers=tiers)
+    assert purging.list_nodes_without_their_disk(state) == ("left out",)
