@@ -96,6 +96,11 @@ class CliConnection:
         return self.collect(lambda state: (state.session.id,))[0]
 
     @property
+    def cells(self) -> list[str]:
+        """The names in the cell list. Empty without one, and with --cell."""
+        return list(self._loop.cells)
+
+    @property
     def unresponsive_cells(self) -> list[str]:
         return [name for name, responds in self._loop.cells.items() if not responds]
 

@@ -24,6 +24,7 @@ from pinfold.cli.common import (
     strip_byte_order_mark,
     to_json_value,
 )
+from pinfold.cli.node_names import resolve_node_name
 from pinfold.client.calls import verify_checksums
 from pinfold.core import answers, commands
 from pinfold.core.client import calls
@@ -140,21 +141,22 @@ def run_put_command(cli: CliContext, /, source: BinaryIO, **options: Any) -> Non
         raise click.UsageError(str(error)) from None
     sizes: deque[tuple[int, ...]] = deque()
 
-    def make_put_ops() -> Iterator[calls.PutGroup]:
+    def make_put_ops(node: NodeName) -> Iterator[calls.PutGroup]:
         for spec, blocks in _split_into_groups(source, block_bytes, group_blocks, options):
             sizes.append(spec.sizes)
             yield calls.PutGroup(
                 spec,
                 compute_checksums(spec.checksum, blocks),
                 tuple(blocks),
-                NodeName(options["node"]),
+                node,
                 Tier[options["tier"].upper()],
                 options["request"],
                 copies=options["copies"],
             )
 
     with CliConnection(cli) as conn:
-        for stored in conn.call_pipelined(make_put_ops()):
+        node = resolve_node_name(cli, conn, options["node"])
+        for stored in conn.call_pipelined(make_put_ops(node)):
             entry = {"group": stored.group, "copy": stored.copy, "created": stored.created}
             results.append(entry | {"blocks": len(sizes[0]), "bytes": sum(sizes.popleft())})
             if not cli.as_json:
@@ -276,10 +278,8 @@ def run_get_command(
     results: list[dict[str, Any]] = []
     try:
         with CliConnection(cli) as conn, _open_output(partial) as target:
-            ops = [
-                calls.GetGroup(group, MovePolicy[policy.upper()], NodeName(near))
-                for group in groups
-            ]
+            preferred = resolve_node_name(cli, conn, near)
+            ops = [calls.GetGroup(group, MovePolicy[policy.upper()], preferred) for group in groups]
             for group, result in zip(
                 groups, map(verify_checksums, conn.call_pipelined(ops)), strict=True
             ):
@@ -410,6 +410,7 @@ def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[ans
 def run_ls_command(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List groups in ID order."""
     with CliConnection(cli) as conn:
+        filters["node"] = resolve_node_name(cli, conn, filters["node"])
         groups = list(iter_groups(conn, limit, **filters))
     cli.print_result({"groups": groups}, lambda: [format_group_line(line) for line in groups])
 
@@ -438,7 +439,8 @@ def run_locate_command(cli: CliContext, groups: tuple[GroupId, ...], each: bool,
     Exits with 6 if the first group (with --each, any group) is not readable.
     """
     with CliConnection(cli) as conn:
-        query = commands.Locate(conn.config.client, "", groups, not each, False, NodeName(near))
+        preferred = resolve_node_name(cli, conn, near)
+        query = commands.Locate(conn.config.client, "", groups, not each, False, preferred)
         located: answers.Located = conn.send_query(query)
     missing = [
         {"group": entry.group, "state": "" if entry.state < 0 else State(entry.state).name}

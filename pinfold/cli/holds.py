@@ -22,8 +22,10 @@ from pinfold.cli.common import (
     F,
     pass_cli,
 )
+from pinfold.cli.node_names import resolve_node_name
 from pinfold.core import answers, commands
 from pinfold.core.client import calls
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, MovePolicy, NodeName
 from pinfold.processes.serving import ProcessHost
 from pinfold.settings.units import format_duration
@@ -103,14 +105,19 @@ def run_ref_command(
 def _take_pin_or_ref(
     cli: CliContext, session: str, lease_ms: int, body: Any, make_release: Callable[[HoldId], Any]
 ) -> None:
+    def take_hold(conn: CliConnection) -> Any:
+        if isinstance(body, commands.Pin):
+            return conn.send_command(evolve(body, near=resolve_node_name(cli, conn, body.near)))
+        return conn.send_command(body)
+
     if session:
         with CliConnection(cli, session=session, lease_ms=lease_ms) as conn:
-            granted = conn.send_command(body)
+            granted = take_hold(conn)
             _print_hold(cli, conn, granted, session)
         return
     # Enter `ProcessHost` last, so that its signal handlers replace the connection's.
     with CliConnection(cli, lease_ms=lease_ms) as conn, ProcessHost() as host:
-        granted = conn.send_command(body)
+        granted = take_hold(conn)
         _print_hold(cli, conn, granted, "")
         cli.print_progress("held until Ctrl-C")
         while not host.stop_reason:

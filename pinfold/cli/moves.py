@@ -22,6 +22,7 @@ from pinfold.cli.common import (
     strip_byte_order_mark,
 )
 from pinfold.cli.data import describe_group
+from pinfold.cli.node_names import find_node_lines, resolve_node_name
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Failed
@@ -111,7 +112,8 @@ def run_move_command(
             )
             cli.print_result(response, lambda: [f"{response.move} cancelled"])
             return
-        body = commands.Move(group, NodeName(target or ""), allow_pinned, expected_epoch, deadline)
+        location = resolve_node_name(cli, conn, target or "")
+        body = commands.Move(group, location, allow_pinned, expected_epoch, deadline)
         accepted: answers.MoveAccepted = conn.send_command(body)
         outcome = "done" if accepted.done else "moving"
         if wait and not accepted.done:
@@ -313,7 +315,7 @@ def run_replicate_command(
             cli.print_result({"group": group, "dropped": dropped}, lambda: [f"{dropped} dropped"])
             return
         accepted: answers.ReplicaAccepted = conn.send_command(
-            commands.Replicate(group, NodeName(target or ""), deadline)
+            commands.Replicate(group, resolve_node_name(cli, conn, target or ""), deadline)
         )
         outcome = _wait_for_replica(conn, group, accepted.copy) if wait else "copying"
     cli.print_result(
@@ -369,8 +371,8 @@ def run_drain_command(
     No new groups are placed on a draining node. The default node is node.name. Purges stop waiting
     for a node that is drained while it is unreachable.
     """
-    name = NodeName(node or cli.config.settings.node.name)
-    if not name:
+    node = node or cli.config.settings.node.name
+    if not node:
         raise click.UsageError("no node given: pass its name, or set node.name")
     if off and forget:
         raise click.UsageError("pass either --off or --forget")
@@ -379,6 +381,7 @@ def run_drain_command(
     started_ms = monotonic_ms()
     outcome = "used again" if off else "forgotten" if forget else "draining"
     with CliConnection(cli) as conn:
+        name = resolve_node_name(cli, conn, node)
         accepted = _request_drain(
             conn,
             commands.Drain(name, not off, forget),
@@ -393,13 +396,13 @@ def run_drain_command(
             )
         elif wait and not off and not forget:
             outcome = _wait_for_drain(cli, conn, name)
-    document = {"node": name, "outcome": outcome, "copies": accepted.copies}
-    cli.print_result(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
+    document = {"node": node, "outcome": outcome, "copies": accepted.copies}
+    cli.print_result(document, lambda: [f"{node} {outcome}, {accepted.copies} copies at the start"])
 
 
 @_explain_lost_contact("drain")
 def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeLine]:
-    return [line for line in conn.fetch_status().nodes if line.node == node]
+    return find_node_lines(conn.fetch_status(), node)
 
 
 @_explain_lost_contact("drain")

@@ -29,9 +29,11 @@ from pinfold.cli.common import (
 from pinfold.cli.data import format_group_line, iter_groups
 from pinfold.cli.limits import format_limits, list_limits_by_cell
 from pinfold.cli.moves import EPOCH_OPTION
+from pinfold.cli.node_names import find_node_lines, resolve_node_name
 from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.reports import TierFill
 from pinfold.loops.broken_links import list_broken_links
@@ -214,15 +216,20 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             if check and (unhealthy or summary["broken_links"]):
                 click.get_current_context().exit(1)
             return
-        address = next(
-            (line.address for line in report.nodes if line.node == node and not line.store), None
-        )
-        if address is None:
-            raise make_refusal("UnknownNode", node)
+        address = _find_node(report, resolve_node_name(cli, conn, node)).address
         node_status: requests.NodeStatus = conn.call(
             calls.AskNode(address, requests.NodeStat(Peer(""), ""))
         )
     cli.print_result(node_status, lambda: _format_node_status(node_status))
+
+
+def _find_node(report: answers.StatusReport, name: str) -> answers.NodeLine:
+    lines = [line for line in find_node_lines(report, name) if not line.store]
+    if not lines:
+        raise make_refusal("UnknownNode", name)
+    if len(lines) > 1:
+        raise make_refusal("BadRequest", f"name the node with its cell, such as {lines[0].node}")
+    return lines[0]
 
 
 def _estimate_hit_rates_by_cell(
@@ -496,6 +503,7 @@ def run_watch_command(
     printed = 0
     deadline_ms = monotonic_ms() + (length or 2**40)
     with CliConnection(cli) as conn, ProcessHost() as host:
+        node = resolve_node_name(cli, conn, node)
         while not host.is_stopping() and monotonic_ms() < deadline_ms:
             current = _sample_cluster(conn, frozenset(groups), node)
             for key in [*current, *(key for key in previous if key not in current)]:
@@ -560,6 +568,8 @@ def _print_command_explanation(cli: CliContext, session: str, body: commands.Bod
             # A hold can be released only in the session that owns it. Join that session first, by
             # sending a command that has no effect.
             conn.send_command(commands.ReleaseRequest(""))
+        if isinstance(body, commands.Move | commands.Replicate):
+            body = evolve(body, target=resolve_node_name(cli, conn, body.target))
         explanation: answers.Explained = conn.send_query(
             commands.Explain(conn.config.client, "", conn.session_id, body)
         )
