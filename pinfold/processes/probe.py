@@ -22,7 +22,8 @@ from pinfold.transport.streams import CLIENT_STALL_S, Stream
 from pinfold.transport.zmq import ClientWire
 
 RESEND_MS: Final = 200
-CONNECT_TIMEOUT_S: Final = 1.0
+CONNECT_TIMEOUT_S: Final = 4.0
+"""Long enough for TCP to repeat a lost connection request, after 1 s and after 3 s."""
 T = TypeVar("T", answers.Told, requests.NodeStatus)
 
 

@@ -478,6 +478,23 @@ def test_doctor_passes_on_a_healthy_cluster(cli: Cli, cluster: LocalCluster) -> 
 
 
 @pytest.mark.processes
+def test_doctor_outlasts_a_stall_of_the_directory(cluster, capfd, monkeypatch):
+    fetch_status = probe.fetch_status
+
+    def fetch_during_stall(*arguments):
+        with ThreadPoolExecutor(1) as pool:
+            cluster.pause("directory")
+            report = pool.submit(fetch_status, *arguments)
+            spend_time(2)
+            cluster.resume("directory")
+            return report.result()
+
+    monkeypatch.setattr(probe, "fetch_status", fetch_during_stall)
+    result = make_cli_runner(capfd)("--endpoints", cluster.endpoint, "doctor", code=None)
+    assert "\nok    directory" in result.out
+
+
+@pytest.mark.processes
 def test_doctor_names_nodes_unreachable_from_this_host(
     cli: Cli, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from attrs import frozen
@@ -21,6 +22,7 @@ from pinfold.transport.keys import DIRECTORY, strip_public_key
 
 LAG_PREFIX: Final = "etcd.lag_ms."
 LAG_MS_MAX: Final = 10_000
+PARALLEL_PROBES_MAX: Final = 16
 
 
 @frozen
@@ -128,9 +130,12 @@ def _probe_directory(endpoints: tuple[str, ...], key_file: str, timeout_ms: int)
             return UnansweredQuery(str(error), has_reached_standby=True)
         return UnansweredQuery(str(error), probe.describe_connect_failure(endpoints[0]))
     lines = [line for line in report.nodes if not line.store]
+    # One after the other, the timeouts of many unreachable nodes would add up to minutes.
+    with ThreadPoolExecutor(PARALLEL_PROBES_MAX) as pool:
+        nodes = tuple(pool.map(lambda line: probe_node(line, key, 2 * timeout_ms), lines))
     return ReportedCell(
         standbys=_probe_standbys(report),
-        nodes=tuple(probe_node(line, key, 2 * timeout_ms) for line in lines),
+        nodes=nodes,
         is_elected=any(name.startswith("etcd.leader.") for name, _ in report.counters),
         trouble=report.trouble,
         is_for_client=kind == CLIENT,
@@ -222,5 +227,5 @@ def _judge_unanswered_query(query: UnansweredQuery, config: Config) -> Finding:
     verdict = WARN if config.origins["client.endpoints"] == "default" else FAIL
     if query.has_reached_standby:
         return Finding("directory", verdict, query.message)
-    advice = "the port is open: check that it is a directory and that #KEY is correct"
+    advice = "the port is open: raise --timeout, or check that it is a directory with this #KEY"
     return Finding("directory", verdict, f"{query.message}; {query.connect_failure or advice}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -14,6 +15,10 @@ from pinfold.cli.doctor.host import judge_configured_host, judge_host, probe_hos
 from pinfold.cli.doctor.roles import infer_host_roles
 from pinfold.cli.doctor.survey import judge_survey, take_survey
 from pinfold.settings.sources import Config, ConfigError
+
+TIMEOUT_MS: Final = 5_000
+"""How long a probe waits without --timeout. It outlasts the stalls of a busy host."""
+CLOSED_PORT_TIMEOUT_MS: Final = 1_000
 
 
 def run_diagnostics(
@@ -40,6 +45,17 @@ def run_diagnostics(
     return findings + judge_survey(survey, config, roles)
 
 
+def _choose_timeout_ms(cli: CliContext) -> int:
+    from pinfold.processes.probe import describe_connect_failure
+
+    if "client.timeout" in cli.config.explicit_values:
+        return int(cli.config.explicit_values["client.timeout"])
+    cells = cli.list_cells() or {"": cli.config.settings.client.endpoints}
+    addresses = [address for cell in cells.values() for address in cell]
+    # The port of a stalled directory is open. Do not keep a user waiting who has not started one.
+    return CLOSED_PORT_TIMEOUT_MS if all(map(describe_connect_failure, addresses)) else TIMEOUT_MS
+
+
 @click.command("doctor")
 @click.option(
     "--backups",
@@ -52,10 +68,10 @@ def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
 
     Prints one line per check. Exits with 1 if any check fails.
     """
-    timeout_ms = 1_000
-    # Ignore a configuration error here, because `run_diagnostics` reports it.
+    timeout_ms = TIMEOUT_MS
+    # Ignore invalid settings and cell lists here, because `run_diagnostics` reports them.
     with suppress(ConfigError):
-        timeout_ms = cli.config.explicit_values.get("client.timeout", timeout_ms)
+        timeout_ms = _choose_timeout_ms(cli)
     findings = run_diagnostics(lambda: cli.config, timeout_ms, backups, cli.load_config)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
     cli.print_result(
