@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from attrs import frozen
 
@@ -17,6 +17,7 @@ from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NO_COPY, NodeName, Peer
 from pinfold.core.reports import Part
 from pinfold.core.requests import Read
+from pinfold.loops.logs import escape_unprintable
 from pinfold.transport.keys import strip_public_key
 
 LINK_PREFIX: Final = "link."
@@ -60,7 +61,7 @@ def make_link_counters(links: Iterable[str]) -> dict[str, int]:
 
 def list_broken_links(counters: Iterable[str]) -> list[str]:
     names = [name.removeprefix(LINK_PREFIX) for name in counters if name.startswith(LINK_PREFIX)]
-    return sorted(names)
+    return sorted(escape_unprintable(unquote(name)) for name in names)
 
 
 def iter_node_links(state: DirectoryState) -> Iterator[str]:

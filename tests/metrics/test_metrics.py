@@ -27,7 +27,7 @@ from pinfold.client import CallFailed, Connection, connect
 from pinfold.core import commands, orders, reports
 from pinfold.core.driver import Driver
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Key, Layout, NodeName, Peer, Tier
-from pinfold.loops.broken_links import make_link_counters
+from pinfold.loops.broken_links import list_broken_links, make_link_counters
 from pinfold.loops.directory.loop import Limits
 from pinfold.loops.node.loop import NodeLoop
 from pinfold.loops.stats import count_samples, extract_histograms
@@ -670,3 +670,10 @@ def test_broken_link_is_named_while_the_directory_stays_ready() -> None:
             "ok\nbroken link: node n.1 <-> node n2\n",
         )
         assert 'link="node n.1 <-> node n2"' in http_get(f"{endpoint.url}/metrics")[1]
+
+
+def test_broken_link_is_readable_and_takes_one_line() -> None:
+    counters = make_link_counters(["client a/b\nok <-> node n1"])
+    (link,) = list_broken_links(counters)
+    assert link.startswith("client a/b\\")
+    assert link.isprintable()

@@ -7,6 +7,7 @@ import pytest
 
 import pinfold
 from pinfold.cli import main
+from pinfold.loops.broken_links import list_broken_links
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.support.processes import SHORT_INTERVALS
 from tests.support.waiting import wait_until
@@ -57,6 +58,8 @@ def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
         assert "puts_started_again" not in cache.counters
         # The counter behind /readyz. The node detects the failure independently of the directory.
         wait_until(lambda: (cluster.figures()["node/n2"] or {}).get("process.ready") == 0)
+        counters = wait_until(lambda: cluster.figures()["node/n2"])
+        assert not list_broken_links(counters), "a directory that cannot commit is as silent"
         main([*config, "status", "--json"])
         assert "n2" in json.loads(capsys.readouterr().out)["unhealthy"]
         assert main([*config, "doctor", "--timeout=5s"]) == 1

@@ -206,7 +206,8 @@ class FailureDetector:
         """Return why the node cannot cache, or "" if it can. Memory suffices for that."""
         now = self._now()
         if any(now - renewed > self._lease_ms for renewed in self._renewed_ms.values()):
-            return "the directory has not renewed the lease"
+            # Only the directory knows which: it is also silent while it cannot commit.
+            return "the directory has not renewed the lease: it is down, cut off or cannot commit"
         if any(each.tier < Tier.SSD for each in self._machine.config.tiers):
             return ""
         since_ms = max(
@@ -221,15 +222,11 @@ class FailureDetector:
         detail, seen_ms = self._resource_error
         return detail if self._now() - seen_ms < self._linger_ms else ""
 
-    def list_silent_servers(self, leader: str) -> list[str]:
-        """Return the role and address of each directory and node that leaves this one waiting."""
+    def list_silent_nodes(self) -> list[str]:
+        """Return the host and port of each node that leaves this one waiting."""
         now = self._now()
         return [
-            f"directory {strip_public_key(leader or directory)}"
-            for directory, renewed_ms in self._renewed_ms.items()
-            if now - renewed_ms > self._lease_ms
-        ] + [
-            f"node {strip_public_key(peer)}"
+            strip_public_key(peer).removeprefix("tcp://")
             for peer, since_ms in self._read_sent_ms.items()
             if now - since_ms >= STALL_MS
         ]

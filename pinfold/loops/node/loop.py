@@ -33,7 +33,6 @@ from pinfold.core.node.state import find_spec
 from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.host import POLL_MS_MAX, Host
-from pinfold.loops.leader import LeaderWire
 from pinfold.loops.logs import Log
 from pinfold.loops.node.health import DISK, FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
@@ -636,9 +635,8 @@ class NodeLoop:
             **(self._streams.collect_counters() if self._streams else {}),
             **describe_readiness(self.unready_reason()),
         }
-        leader = self._wire.leader if isinstance(self._wire, LeaderWire) else ""
-        silent = self._detector.list_silent_servers(leader)
-        links = [f"node {self.machine.config.name} <-> {server}" for server in silent]
+        silent = self._detector.list_silent_nodes()
+        links = [f"node {self.machine.config.name} <-> node {address}" for address in silent]
         problems = [self._find_socket_problem(), self._detector.find_resource_problem()]
         merged = merge_counters(counters, self._wire.counters)
         return merged | make_link_counters(links) | make_problem_counters(problems)
