@@ -23,12 +23,12 @@ from pinfold.cli.common import (
 )
 from pinfold.cli.data import describe_group
 from pinfold.cli.node_names import find_node_lines, resolve_node_name
+from pinfold.cli.problems import describe_purge_wait
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
-from pinfold.metrics.problems import describe_purge_wait
 from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(

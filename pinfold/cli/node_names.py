@@ -6,11 +6,11 @@ import click
 
 from pinfold.cli.calls import CliConnection
 from pinfold.cli.common import CliContext
+from pinfold.cli.problems import get_cell_reports
 from pinfold.client.cells.labels import split_node_name
 from pinfold.core.answers import NodeLine, StatusReport
 from pinfold.core.ids import NodeName
 from pinfold.loops.client.loop import CallFailed
-from pinfold.metrics.problems import get_cell_reports
 
 
 def find_node_lines(report: StatusReport, name: str) -> list[NodeLine]:

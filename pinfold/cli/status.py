@@ -30,6 +30,14 @@ from pinfold.cli.data import format_group_line, iter_groups
 from pinfold.cli.limits import format_limits, list_limits_by_cell
 from pinfold.cli.moves import EPOCH_OPTION
 from pinfold.cli.node_names import find_node_lines, resolve_node_name
+from pinfold.cli.problems import (
+    add_problems,
+    describe_problems,
+    get_cell_reports,
+    list_silent_nodes,
+    list_unhealthy,
+    sort_unhealthy_first,
+)
 from pinfold.client.cells.merging import FleetStatus
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
@@ -51,12 +59,6 @@ from pinfold.metrics.latency import (
     compute_stage_latencies,
     find_slowest_stage,
 )
-from pinfold.metrics.problems import (
-    describe_purge_wait,
-    get_cell_reports,
-    list_silent_nodes,
-    list_unhealthy,
-)
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
 from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
@@ -64,6 +66,7 @@ from pinfold.settings.etcd import ETCD_DENIALS
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.units import format_rounded_size, format_rounded_time
 from pinfold.system.clock import monotonic, monotonic_ms
+from pinfold.transport.keys import strip_public_key
 
 NODE_TIMEOUT_MS = 2_000
 """A node that does not respond within this time is left out of the statistics."""
@@ -72,6 +75,9 @@ SAMPLE_TIMEOUT_MS = 2_000
 """The time after which `top` reports that the directory is not responding, and tries again."""
 
 PROBE_TIMEOUT_MS = 500
+
+SCREEN_LINES = 20
+"""With more lines, some of which may wrap, the first ones scroll off a small terminal."""
 
 WATCHED_MAX = 10_000
 """The maximum number of groups that one sample of `watch` compares."""
@@ -202,13 +208,12 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             }
             summary["node_problems"] = problems
             summary["unhealthy"] = unhealthy = list_unhealthy(report, gauges)
-            lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
             cli.print_result(
                 to_json_value(report) | summary,
                 lambda: _format_status(
                     report,
                     lines
-                    + _format_performance(compute_hit_rate(counters), unresponsive, latencies)
+                    + _format_performance(compute_hit_rate(counters), latencies)
                     + [f"{name} {n}" for name, n in report.counters if raw and "/" not in name],
                     gauges,
                 ),
@@ -220,7 +225,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
         node_status: requests.NodeStatus = conn.call(
             calls.AskNode(address, requests.NodeStat(Peer(""), ""))
         )
-    cli.print_result(node_status, lambda: _format_node_status(node_status))
+    cli.print_result(node_status, lambda: _format_node_status(node_status, address))
 
 
 def _find_node(report: answers.StatusReport, name: str) -> answers.NodeLine:
@@ -268,13 +273,10 @@ def _count_used_slots(fill: TierFill, node_counters: ProcessCounters) -> int:
     return reported
 
 
-def _format_performance(
-    rate: float | None, unresponsive: list[NodeName], latencies: list[StageLatency]
-) -> list[str]:
+def _format_performance(rate: float | None, latencies: list[StageLatency]) -> list[str]:
     """Format the hit rate, the worst latency of each request stage, and the slowest stage."""
     worst = {each.step: each for each in sorted(latencies, key=lambda each: each.p99_us)}
     lines = [] if rate is None else [f"hit rate {rate:.1%}"]
-    lines += [f"{node} is not responding, but its lease has not expired" for node in unresponsive]
     lines += (
         [f"{'step':14} {'slowest at':16} {'P50':>9} {'P90':>9} {'P99':>9} {'P99.9':>9}"]
         if worst
@@ -300,11 +302,15 @@ def _format_status(
     performance_lines: list[str],
     gauges: dict[str, ProcessCounters] | None = None,
 ) -> list[str]:
+    gauges = gauges or {}
+    unhealthy = list_unhealthy(report, gauges)
+    problems = describe_problems(report, gauges)
     lines = [
+        *problems,
         (
             f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, "
             f"{report.holds} holds"
-        )
+        ),
     ]
     causes = getattr(report, "causes", {})
     for name, cell in getattr(report, "cells", {}).items():
@@ -325,12 +331,6 @@ def _format_status(
         if report.medium == "memory"
         else []
     )
-    lines += [f"no new groups: {report.trouble}"] if report.trouble else []
-    if report.under_replicated:
-        lines.append(f"{report.under_replicated} groups have fewer copies than requested")
-    for purge in report.purges:
-        selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
-        lines.append(f"the purge of {selection} {describe_purge_wait(purge)}")
     if report.unreachable_chunks:
         lines.append(
             f"{report.unreachable_chunks} chunks are unreachable: an earlier one is missing"
@@ -338,29 +338,11 @@ def _format_status(
     counters = dict(report.counters)
     lines += [] if hasattr(report, "cells") else _format_failover_status(counters)
     lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []
-    for line in report.nodes:
-        node_state = format_node_status(line)
-        node_gauges = (gauges or {}).get(f"{NODE}/{line.node}", {})
-        tiers = " ".join(
-            f"{fill.tier.name} {_format_usage(_count_used_slots(fill, node_gauges), fill.capacity)}"
-            for fill in line.tiers
-        )
-        fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
-        reserve = _count_slots_kept_in_reserve(line)
-        tiers += f" ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve > 0 else ""
-        lines.append(f"{line.node:12} {node_state:9} {fill}  {tiers}  {line.address}".rstrip())
-        shortfalls = [
-            (fill.tier.name, format_rounded_size(fill.short * SLOT_BYTES))
-            for fill in line.tiers
-            if fill.short
-        ]
-        lines += [
-            f"{'':12} short     the {tier} disk is {size} short of its configured capacity"
-            for tier, size in shortfalls
-        ]
-        lines += [f"{'':12} stuck     {guard}" for guard in line.stuck]
-        lines += [f"{'':12} symptom   {symptom.detail}" for symptom in line.symptoms]
-        lines += [f"{'':12} problem   {problem}" for problem in list_node_problems(node_gauges)]
+    width = max([12, *(len(line.node) for line in report.nodes)])
+    for line in sort_unhealthy_first(report.nodes, unhealthy):
+        usage = _format_node_usage(line, gauges.get(f"{NODE}/{line.node}", {}))
+        lines.append(f"{line.node:{width}} {format_node_status(line):9} {usage}")
+    lines.append(_format_total_usage([line for line in report.nodes if line.is_in_service]))
     for tenant in [
         name.removeprefix(f"{TENANT_PREFIX}used.")
         for name in counters
@@ -372,7 +354,29 @@ def _format_status(
         )
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
     lines += [format_limits(*each) for each in list_limits_by_cell(report)]
-    return lines + performance_lines
+    lines += performance_lines
+    if problems and len(lines) > SCREEN_LINES:
+        lines.append(f"{problems[0]} (see the first lines)")
+    return lines
+
+
+def _format_node_usage(line: answers.NodeLine, counters: ProcessCounters) -> str:
+    tiers = [
+        f"{fill.tier.name} {_format_usage(_count_used_slots(fill, counters), fill.capacity)}"
+        for fill in line.tiers
+    ]
+    if tiers:
+        return f"{line.copies} copies  {' '.join(tiers)}"
+    # A shared store has no tiers, and a node that is down reports none.
+    usage = _format_usage(line.used, line.capacity)
+    return f"{line.copies} copies  {usage}  {strip_public_key(line.address)}".rstrip()
+
+
+def _format_total_usage(nodes: list[answers.NodeLine]) -> str:
+    usage = _format_usage(sum(line.used for line in nodes), sum(line.capacity for line in nodes))
+    total = f"{len(nodes)} nodes in service: {usage}"
+    reserve = sum(map(_count_slots_kept_in_reserve, nodes))
+    return f"{total} ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve else total
 
 
 def _format_failover_status(counters: ProcessCounters) -> list[str]:
@@ -388,8 +392,6 @@ def _format_failover_status(counters: ProcessCounters) -> list[str]:
     lines += [
         f"standby      {name}, lag {format_rounded_time(1_000 * ms)}" for name, ms in lags.items()
     ]
-    lines += [f"broken link  {link}" for link in list_broken_links(counters)]
-    lines += [f"warning      {problem}" for problem in list_ignored_files(counters)]
     if size:
         warning = (
             ": near its quota, where writes stop" if size["used"] > 0.8 * size["quota"] else ""
@@ -413,12 +415,13 @@ def _format_usage(used: int, capacity: int) -> str:
     return f"{format_rounded_size(used * SLOT_BYTES)}/{format_rounded_size(capacity * SLOT_BYTES)}"
 
 
-def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
+def _format_node_status(node_status: requests.NodeStatus, address: str) -> list[str]:
     lines = [
         (
             f"{node_status.node} boot {node_status.boot} incarnation {node_status.incarnation}, "
             f"{node_status.copies} copies"
-        )
+        ),
+        f"{'address':12} {address}",
     ]
     for fill in node_status.tiers:
         used = _count_used_slots(fill, dict(node_status.counters))
@@ -444,8 +447,8 @@ def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
 def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
     """Show a live dashboard in the terminal.
 
-    Displays tier usage, hit rate, holds, migrations, latency, refusals and the hottest chains.
-    With --json, prints one line per sample.
+    Displays problems, tier usage, hit rate, holds, migrations, latency, refusals and the hottest
+    chains. With --json, prints one line per sample.
     """
     if not cli.as_json and not sys.stdout.isatty():
         raise click.UsageError("top needs a terminal; pass --json to print one line per sample")
@@ -454,7 +457,8 @@ def run_top_command(cli: CliContext, interval: int, looks: int) -> None:
 
         def take_sample() -> ClusterSummary:
             report = conn.fetch_status(SAMPLE_TIMEOUT_MS)
-            return sampler.summarize(report, collect_counters(conn, report), monotonic())
+            samples = collect_counters(conn, report)
+            return add_problems(sampler.summarize(report, samples, monotonic()), report, samples)
 
         if cli.as_json:
             with ProcessHost() as host:

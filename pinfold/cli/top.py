@@ -18,6 +18,7 @@ from textual.binding import Binding, BindingType
 from textual.containers import Grid
 from textual.widgets import DataTable, Footer, Label, Sparkline
 
+from pinfold.cli.problems import sort_unhealthy_first
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import SLOT_BYTES
 from pinfold.loops.logs import escape_unprintable
@@ -27,6 +28,9 @@ from pinfold.settings.units import format_rounded_size, format_rounded_time
 HISTORY_SAMPLES: Final = 120
 """The number of samples in the hit rate sparkline."""
 BAR_WIDTH: Final = 12
+PROBLEMS_MAX: Final = 5
+TWO_COLUMNS_WIDTH: Final = 120
+"""In a narrower terminal, the tables are stacked, and empty ones are hidden."""
 
 TABLES: Final = {
     "tiers": ("node", "", "tier", "used", "", ""),
@@ -42,12 +46,20 @@ Rows = Iterable[tuple[str, ...]]
 class Top(App[None]):
     """A terminal dashboard that shows a new sample of the cluster every `interval_s` seconds."""
 
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("q,escape", "quit", "Quit")]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("q,escape", "quit", "Quit"),
+        Binding("tab", "focus_next", "Next table", priority=True),
+    ]
     CSS = """
     Screen { overflow: hidden; }
     Grid { grid-size: 2; height: 1fr; }
     #hottest { column-span: 2; display: none; }
     DataTable { border: round $primary; height: 100%; overflow-x: hidden; }
+    DataTable:focus { border: round $accent; }
+    Grid.narrow { layout: vertical; overflow-y: auto; }
+    .narrow DataTable { height: auto; max-height: 6; }
+    .narrow #tiers { height: 1fr; min-height: 9; max-height: 100%; }
+    .narrow .empty { display: none; }
     Sparkline { height: 2; margin: 0 1; }
     Label { margin: 0 1; width: 100%; }
     #trouble { color: $text-error; display: none; }
@@ -60,8 +72,8 @@ class Top(App[None]):
         self._hit_rates: deque[float] = deque(maxlen=HISTORY_SAMPLES)
 
     def compose(self) -> ComposeResult:
-        yield Label("...", id="now", markup=False)
         yield Label("", id="trouble", markup=False)
+        yield Label("...", id="now", markup=False)
         yield Sparkline([], id="rates")
         with Grid():
             yield from (DataTable[Text](id=name, show_cursor=False) for name in TABLES)
@@ -71,7 +83,6 @@ class Top(App[None]):
         for name, columns in TABLES.items():
             table = self.query_one(f"#{name}", DataTable)
             table.border_title = name
-            table.can_focus = False
             table.add_columns(*columns)
         self.refresh_sample()
 
@@ -94,14 +105,18 @@ class Top(App[None]):
             show()
             self.set_timer(self._interval_s, self.refresh_sample)
 
-    def show_problem(self, problem: str) -> None:
-        """Show a problem on the error line, or hide the line if `problem` is ""."""
+    def show_problem(self, *problems: str) -> None:
+        """Show the first problems at the top of the screen, in place of the earlier ones."""
+        lines = [escape_unprintable(each) for each in problems[:PROBLEMS_MAX]]
+        if len(problems) > PROBLEMS_MAX:
+            lines.append(f"and {len(problems) - PROBLEMS_MAX} more: run `pinfold status`")
         label = self.query_one("#trouble", Label)
-        label.update(escape_unprintable(problem))
-        label.display = bool(problem)
+        label.update("\n".join(lines))
+        label.display = bool(lines)
 
     def show_sample(self, sample: ClusterSummary) -> None:
-        self.show_problem(sample.trouble and f"no new groups: {sample.trouble}")
+        self.show_problem(*sample.problems)
+        self.query_one(Grid).set_class(self.size.width < TWO_COLUMNS_WIDTH, "narrow")
         if sample.hit_rate is not None:
             self._hit_rates.append(sample.hit_rate)
             self.query_one(Sparkline).data = [*self._hit_rates]
@@ -144,9 +159,12 @@ class Top(App[None]):
 
     def _fill_table(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
+        position = table.scroll_y
         table.clear()
         # Wrap each cell in `Text`, because textual parses a plain string as markup.
         table.add_rows([Text(escape_unprintable(cell)) for cell in row] for row in rows)
+        table.scroll_y = table.scroll_target_y = position  # `clear` has scrolled to the top
+        table.set_class(not table.row_count, "empty")
 
 
 def _make_hot_chain_rows(sample: ClusterSummary) -> Rows:
@@ -156,7 +174,7 @@ def _make_hot_chain_rows(sample: ClusterSummary) -> Rows:
 
 
 def _make_tier_rows(sample: ClusterSummary) -> Rows:
-    for line in sample.nodes:
+    for line in sort_unhealthy_first(sample.nodes, sample.unhealthy):
         node_state = format_node_status(line)
         fills = [(fill.tier.name, fill.used, fill.capacity) for fill in line.tiers] or [
             ("", line.used, line.capacity)

@@ -47,6 +47,9 @@ class ClusterSummary:
     trouble: str
     prefix_hit_rate: float | None = None
     hottest: tuple[HotChain, ...] = ()
+    unhealthy: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+    """The first lines of `pinfold status`. `pinfold top` fills in these two fields."""
 
 
 class SummaryWindow:

@@ -1,5 +1,7 @@
 """`pinfold status` over several cells."""
 
+from itertools import dropwhile
+
 from pinfold.cli.status import _estimate_hit_rates_by_cell, _format_status
 from pinfold.client.cells import merging
 from pinfold.core.answers import Awaited, StatusReport
@@ -35,6 +37,7 @@ def test_healthy_cell_does_not_hide_failover_warnings():
     healthy = make_report({"etcd.leader.a": 1, "etcd.lag_ms.b": 0, "etcd.bytes.used": 1})
     at_risk = make_report({"etcd.leader.c": 1, "etcd.bytes.used": 90})
     lines = _format_status(merging.merge_status({"c1": healthy, "c2": at_risk, "c3": None}), [])
+    lines = list(dropwhile(lambda line: not line.startswith("store"), lines))
     assert [line.split()[0] for line in lines[1:9]] == [
         "c1",
         "leader",

@@ -8,11 +8,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from attrs import evolve
 
+from pinfold.cli.problems import add_problems
 from pinfold.core.answers import Holder, HotChain, NodeLine, StatusReport
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer, Tier
-from pinfold.core.reports import TierFill
+from pinfold.core.reports import Part, Symptom, TierFill
 from pinfold.loops.stats import Stats
 from pinfold.metrics.summary import WINDOW_S, ClusterSummary, SummaryWindow
 
@@ -67,17 +69,19 @@ def make_summary(report: StatusReport = REPORT) -> ClusterSummary:
             {"directory": directory.flatten_metrics(), "node/n1": node.flatten_metrics()},
             second,
         )
-    return summary
+    return add_problems(summary, report, {f"node/{line.node}": {} for line in report.nodes})
 
 
 def run_top(
-    fetch: Callable[[], ClusterSummary], check: Callable[[Top, Pilot[Any]], Awaitable[None]]
+    fetch: Callable[[], ClusterSummary],
+    check: Callable[[Top, Pilot[Any]], Awaitable[None]],
+    size=(132, 34),
 ) -> None:
     """Run `top` on the summaries from `fetch`, and call `check` once the screen has content."""
 
     async def drive_app() -> None:
-        app = Top(fetch, 0.05)
-        async with app.run_test(size=(132, 34)) as pilot:
+        app = Top(fetch, 60)
+        async with app.run_test(size=size) as pilot:
             while (
                 str(app.query_one("#now", Label).content) == "..."
                 and not app.query_one("#trouble").display
@@ -153,6 +157,29 @@ def test_top_escapes_markup_and_control_characters():
     run_top(lambda: summary, check_screen)
 
 
+def test_small_screen_shows_the_faulty_node_and_scrolls_to_the_rest():
+    nodes = [evolve(NODE, node=f"main/n{number}") for number in range(40)]
+    nodes[-1] = evolve(nodes[-1], symptoms=(Symptom(Part.DISK, "", "disk refuses writes"),))
+    summary = make_summary(evolve(REPORT, nodes=tuple(nodes), holders=()))
+
+    async def check_screen(app, pilot):
+        async def read_screen():
+            await pilot.wait_for_scheduled_animations()
+            await pilot.pause()
+            return [strip.text.strip() for strip in app.screen._compositor.render_strips()]
+
+        screen = await read_screen()
+        assert screen[:2] == ["unhealthy: main/n39", "main/n39: disk refuses writes"]
+        assert any("main/n39  degraded" in row and "of 4MiB" in row for row in screen)
+        assert not any("held by" in row or "main/n38" in row for row in screen)
+        await pilot.press("ctrl+end")
+        await read_screen()
+        app.show_sample(summary)
+        assert any("main/n38" in row for row in await read_screen())
+
+    run_top(lambda: summary, check_screen, size=(80, 24))
+
+
 def test_top_lists_the_hottest_chains():
     chain = HotChain(bytes(16), "team", "llama[/x]", 8, 20, 2**20, ("n1", "n2"))
 
@@ -189,9 +216,9 @@ def test_top_drops_a_result_that_arrives_during_shutdown(fails):
         def get_default_screen(self):
             return SlowScreen()
 
-        def show_problem(self, problem):
-            shown.append(problem)
-            super().show_problem(problem)
+        def show_problem(self, *problems):
+            shown.append(problems)
+            super().show_problem(*problems)
 
     async def open_and_close():
         async with SlowlyClosingTop(fetch, 0.05).run_test():

@@ -177,9 +177,8 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     world = DirectoryHarness(N1, capacity=100)
     report_capacity_shortfall(world, 50)
     report = evolve(world.run_query(commands.Status(CLIENT, "")), trouble="the disk is full")
-    assert (
-        "             short     the SSD disk is 200KiB short of its configured capacity"
-        in _format_status(report, [])
+    assert "n1: the SSD disk is 200KiB short of its configured capacity" in _format_status(
+        report, []
     )
     monkeypatch.setattr(probe, "fetch_status", lambda *_: report)
     monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")

@@ -22,7 +22,6 @@ from attrs import evolve
 
 from pinfold import chain_keys
 from pinfold.backends.metadata.memory import Fault
-from pinfold.cli.status import _format_performance
 from pinfold.client import CallFailed, Connection, connect
 from pinfold.core import commands, orders, reports
 from pinfold.core.driver import Driver
@@ -461,9 +460,6 @@ def test_status_and_top_report_hit_rate_and_bottleneck(
     assert "bottleneck: " in cli("status").out
     recent = cli("status", "--during", "100ms", "--json").data["steps"]
     assert sum(step["count"] for step in recent) < sum(step["count"] for step in status["steps"])
-    assert _format_performance(None, [NodeName("n2")], []) == [
-        "n2 is not responding, but its lease has not expired"
-    ]
     samples = [
         json.loads(line)
         for line in cli("top", "--json", "--looks", "2", "--interval", "100ms").out.splitlines()

@@ -31,6 +31,7 @@ def test_checks_and_metrics_follow_a_shrinking_fleet(capfd):
             wait_until(lambda: cli("status", "--json").data["unhealthy"] == unhealthy)
             cli("status", "--check", code=int(bool(unhealthy)))
             assert f"\n{doctor:4}  directory" in cli("doctor", code=None).out
+            assert cli("top", "--json", "--looks=1").data["unhealthy"] == unhealthy
             assert read_gauge(cluster, "nodes", "away") == away
             assert read_gauge(cluster, "failing", "lease", "n1") == away
             assert read_gauge(cluster, "nodes_in_service") == in_service

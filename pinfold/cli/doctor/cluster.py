@@ -10,6 +10,7 @@ from attrs import frozen
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure, label_with_cell
 from pinfold.cli.doctor.nodes import ProbedNode, judge_node, probe_node
 from pinfold.cli.doctor.roles import read_role
+from pinfold.cli.problems import NO_SERVICE
 from pinfold.core.answers import StatusReport
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
@@ -199,8 +200,7 @@ def _judge_readiness(nodes: list[ProbedNode], endpoint: str) -> Finding:
     if missing:
         summary += f", but not {', '.join(missing)}"
     if not any(node.line.is_in_service for node in nodes):
-        remedy = "start one, or run `pinfold drain NODE --off`"
-        return Finding("directory", FAIL, f"{summary}; no node accepts puts: {remedy}")
+        return Finding("directory", FAIL, f"{summary}; {NO_SERVICE}")
     return Finding("directory", WARN if missing else OK, summary)
 
 

@@ -1,0 +1,192 @@
+"""A cluster's problems, as `pinfold status` and `pinfold top` report them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum, auto
+from typing import Final, NamedTuple
+
+from attrs import evolve
+
+from pinfold.core.answers import Awaited, NodeLine, PendingPurge, StatusReport
+from pinfold.core.ids import SLOT_BYTES, NodeName
+from pinfold.core.reports import Part
+from pinfold.loops.broken_links import list_broken_links
+from pinfold.loops.ignored_files import list_ignored_files
+from pinfold.loops.node_problems import list_node_problems
+from pinfold.metrics.definitions import DIRECTORY, NODE, ProcessCounters
+from pinfold.metrics.summary import ClusterSummary
+from pinfold.settings.units import format_rounded_size
+
+Samples = Mapping[str, ProcessCounters]
+"""The counters of each process that has responded, under `directory` or `node/NAME`."""
+
+NO_SERVICE: Final = "no node accepts puts: start one, or run `pinfold drain NODE --off`"
+VARIANTS_MAX: Final = 3
+"""With more variants of a problem than this, one line stands for all."""
+NAMES_WIDTH: Final = 30
+"""The columns after which a list of names ends with a count."""
+_VARIABLE_WORD: Final = re.compile(r"\S*[\d/]\S*")
+"""A number, an ID or a path."""
+
+
+class _Urgency(IntEnum):
+    """The order of the problems: causes come before their consequences."""
+
+    CELL = auto()
+    ABSENCE = auto()
+    SYMPTOM = auto()
+    LINK = auto()
+    CONSEQUENCE = auto()
+
+
+class _Problem(NamedTuple):
+    urgency: _Urgency
+    subject: str
+    """The node or cell that has the problem, or ""."""
+    text: str
+    kind: str = ""
+    """What its variants have in common. By default, that is the text without its variable words."""
+
+
+def get_cell_reports(report: StatusReport) -> Mapping[str, StatusReport | None]:
+    """Return each cell's report, or None if it gave none. Without a cell list, the name is ""."""
+    return getattr(report, "cells", {"": report})
+
+
+def list_silent_nodes(report: StatusReport, samples: Samples) -> list[NodeName]:
+    """Return the nodes that have a lease, but did not respond."""
+    running = [line.node for line in report.nodes if line.alive and not line.store]
+    return [node for node in running if f"{NODE}/{node}" not in samples]
+
+
+def _list_cells_without_service(report: StatusReport) -> list[str]:
+    return [
+        f"cell {name}".strip()
+        for name, cell in get_cell_reports(report).items()
+        if cell and not any(line.is_in_service for line in cell.nodes)
+    ]
+
+
+def list_unhealthy(report: StatusReport, samples: Samples) -> list[str]:
+    """Return the names of the cells, nodes, stores and directory that fail `status --check`."""
+    names = {*_list_cells_without_service(report), *list_silent_nodes(report, samples)}
+    if report.trouble:
+        names.add(DIRECTORY)
+    # After a restart with in-memory metadata, only a purge still knows of an absent node.
+    names.update(node for purge in report.purges for node in purge.missing_nodes)
+    for line in report.nodes:
+        if line.is_retired:
+            continue
+        names.update(symptom.subject or line.node for symptom in line.symptoms)
+        if not (line.alive and line.ready) or any(fill.short for fill in line.tiers):
+            names.add(line.node)
+        if list_node_problems(samples.get(f"{NODE}/{line.node}", {})):
+            names.add(line.node)
+    return sorted(names)
+
+
+def sort_unhealthy_first(lines: Iterable[NodeLine], unhealthy: Sequence[str]) -> list[NodeLine]:
+    return sorted(lines, key=lambda line: line.node not in unhealthy and not line.symptoms)
+
+
+def add_problems(summary: ClusterSummary, report: StatusReport, samples: Samples) -> ClusterSummary:
+    return evolve(
+        summary,
+        unhealthy=tuple(list_unhealthy(report, samples)),
+        problems=tuple(describe_problems(report, samples)),
+    )
+
+
+def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
+    """Return what a purge waits for, with the remedy if that is a node that is down."""
+    if not purge.missing_nodes:
+        return f"waits for {purge.waiting_for}"
+    first, *others = purge.missing_nodes
+    if not others:
+        return f"waits for {first}: start it or, if it is gone, run `pinfold drain {first}`"
+    names = abbreviate_names(purge.missing_nodes)
+    return f"waits for {names}: start each or, if it is gone, run `pinfold drain NODE`"
+
+
+def describe_problems(report: StatusReport, samples: Samples) -> list[str]:
+    """Return one line for each problem, the most urgent first. Repetitions are counted."""
+    problems = list(_iter_cluster_problems(report))
+    for line in report.nodes:
+        if not (line.store or line.is_retired):
+            problems += _iter_node_problems(line, samples.get(f"{NODE}/{line.node}"))
+    by_kind: dict[str, list[_Problem]] = {}
+    for problem in sorted(problems, key=lambda each: each.urgency):
+        kind = problem.kind or _VARIABLE_WORD.sub("", problem.text)
+        by_kind.setdefault(kind, []).append(problem)
+    lines = [line for similar in by_kind.values() for line in _format_similar_problems(similar)]
+    unhealthy = list_unhealthy(report, samples)
+    return [f"unhealthy: {abbreviate_names(unhealthy)}", *lines] if unhealthy else lines
+
+
+def _iter_cluster_problems(report: StatusReport) -> Iterator[_Problem]:
+    if report.trouble:
+        yield _Problem(_Urgency.CELL, "", f"no new groups: {report.trouble}")
+    for subject in _list_cells_without_service(report):
+        yield _Problem(_Urgency.CELL, subject, NO_SERVICE)
+    for name, cell in get_cell_reports(report).items():
+        subject = name and f"cell {name}"
+        counters = dict(cell.counters) if cell else {}
+        for link in list_broken_links(counters):
+            yield _Problem(_Urgency.LINK, subject, f"broken link: {link}", kind="link")
+        for warning in list_ignored_files(counters):
+            yield _Problem(_Urgency.SYMPTOM, subject, f"warning: {warning}")
+    for purge in report.purges:
+        selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
+        wait = describe_purge_wait(purge)
+        yield _Problem(_Urgency.CONSEQUENCE, "", f"the purge of {selection} {wait}", kind=wait)
+    if report.under_replicated:
+        text = f"{report.under_replicated} groups have fewer copies than requested"
+        yield _Problem(_Urgency.CONSEQUENCE, "", text)
+
+
+def _iter_node_problems(line: NodeLine, counters: ProcessCounters | None) -> Iterator[_Problem]:
+    node = line.node
+    if not line.alive:
+        cause = "stopped without a finished drain" if line.stopped else "lease expired"
+        yield _Problem(_Urgency.ABSENCE, node, f"{cause}: start it, or drain it")
+    elif counters is None:
+        yield _Problem(_Urgency.ABSENCE, node, "not responding, but its lease has not expired")
+    elif not (line.ready or line.symptoms):
+        yield _Problem(_Urgency.ABSENCE, node, "not ready: it is joining or shutting down")
+    for symptom in line.symptoms:
+        kind = "peer" if symptom.part is Part.PEER else ""
+        yield _Problem(_Urgency.SYMPTOM, node, symptom.detail, kind)
+    for text in list_node_problems(counters or ()):
+        yield _Problem(_Urgency.SYMPTOM, node, text)
+    for fill in line.tiers:
+        if fill.short:
+            size = format_rounded_size(fill.short * SLOT_BYTES)
+            text = f"the {fill.tier.name} disk is {size} short of its configured capacity"
+            yield _Problem(_Urgency.SYMPTOM, node, text)
+    for operation in line.stuck:
+        yield _Problem(_Urgency.CONSEQUENCE, node, f"stuck: {operation}")
+
+
+def _format_similar_problems(problems: Sequence[_Problem]) -> list[str]:
+    texts = list(dict.fromkeys(each.text for each in problems))
+    if len(texts) > VARIANTS_MAX:
+        return [_format_problem(problems, f"{texts[0]} (and {len(problems) - 1} similar)")]
+    return [
+        _format_problem([each for each in problems if each.text == text], text) for text in texts
+    ]
+
+
+def _format_problem(problems: Iterable[_Problem], text: str) -> str:
+    subjects = list(dict.fromkeys(each.subject for each in problems if each.subject))
+    return f"{abbreviate_names(subjects)}: {text}" if subjects else text
+
+
+def abbreviate_names(names: Sequence[str]) -> str:
+    """Join the names that fit `NAMES_WIDTH`, but at least one, and count the others."""
+    shown = 1
+    while shown < len(names) and len(", ".join(names[: shown + 1])) <= NAMES_WIDTH:
+        shown += 1
+    text = ", ".join(names[:shown])
+    return f"{text} and {len(names) - shown} more" if shown < len(names) else text

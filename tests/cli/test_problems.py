@@ -1,0 +1,78 @@
+"""`pinfold status` starts with the problems, and counts their repetitions."""
+
+import pytest
+from attrs import evolve
+
+from pinfold.cli.problems import describe_problems, list_unhealthy
+from pinfold.cli.status import _format_status
+from pinfold.client.cells.merging import merge_status
+from pinfold.core.answers import NodeLine, PendingPurge, StatusReport
+from pinfold.core.ids import Tier
+from pinfold.core.reports import Part, Symptom, TierFill
+from pinfold.loops.broken_links import make_link_counters
+from pinfold.loops.node_problems import make_problem_counters
+from pinfold.transport.keys import KEY_CHARS
+
+TIERS = TierFill(Tier.DRAM, 16_000_000, 15_000_000), TierFill(Tier.SSD, 300_000_000, 280_000_000)
+NODE = NodeLine(
+    "", f"tcp://h:1#{'k' * KEY_CHARS}", 1, True, True, False, False, 9, 8, 0, 10**6, TIERS, ()
+)
+NODES = [evolve(NODE, node=f"main/n{number}") for number in range(40)]
+SAMPLES = {f"node/{line.node}": {} for line in NODES}
+DOWN = {"alive": False, "ready": False, "missing": True, "tiers": ()}
+
+
+def make_report(nodes, **fields):
+    return evolve(StatusReport(tuple(nodes), 0, 0, 0, 0, "s", ()), **fields)
+
+
+def test_problems_of_forty_nodes_fit_a_small_screen():
+    stuck = tuple(f"release of c0.{n}.0 in SSD failed {n} times" for n in range(32))
+    faulty = evolve(NODES[39], stuck=stuck, symptoms=(Symptom(Part.DISK, "", "disk is full"),))
+    lapsed = [evolve(line, **DOWN) for line in NODES[10:39]]
+    report = make_report(
+        [*NODES[:10], *lapsed, faulty],
+        counters=tuple(make_link_counters(f"client {each} <-> node n1" for each in "abcd").items()),
+        purges=tuple(PendingPurge(tenant, "", "", "holds") for tenant in "abcde"),
+    )
+    lines = _format_status(report, [], SAMPLES)
+    assert lines[:6] == [
+        "unhealthy: main/n10, main/n11, main/n12 and 27 more",
+        "main/n10, main/n11, main/n12 and 26 more: lease expired: start it, or drain it",
+        "main/n39: disk is full",
+        "broken link: client a <-> node n1 (and 3 similar)",
+        "the purge of a waits for holds (and 4 similar)",
+        "main/n39: stuck: release of c0.0.0 in SSD failed 0 times (and 31 similar)",
+    ]
+    assert lines[7].startswith("main/n10     lapsed")
+    assert lines[-1].startswith(lines[0])
+    assert max(map(len, lines)) <= 80
+
+
+def test_drained_node_is_no_problem():
+    drained = evolve(NODES[0], alive=False, ready=False, draining=True, stopped=True)
+    assert describe_problems(make_report([drained, *NODES[1:]]), SAMPLES) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "counters", "text"),
+    [
+        (DOWN | {"stopped": True, "draining": True}, None, "stopped without a finished drain"),
+        ({}, None, "not responding"),
+        ({"ready": False}, {}, "not ready"),
+        ({}, make_problem_counters(["no socket"]), "no socket"),
+    ],
+)
+def test_each_unhealthy_node_has_its_reason(changes, counters, text):
+    samples = SAMPLES if counters is None else SAMPLES | {"node/x": counters}
+    report = make_report([*NODES, evolve(NODE, node="x", **changes)])
+    headline, reason = describe_problems(report, samples)
+    assert headline == "unhealthy: x"
+    assert reason.startswith(f"x: {text}")
+
+
+@pytest.mark.parametrize("nodes", [[], [evolve(NODE, store=True)]])
+def test_healthy_cell_does_not_hide_one_without_nodes(nodes):
+    report = merge_status({"main": make_report(NODES), "empty": make_report(nodes)})
+    assert list_unhealthy(report, SAMPLES) == ["cell empty"]
+    assert describe_problems(report, SAMPLES)[1].startswith("cell empty: no node accepts puts")
