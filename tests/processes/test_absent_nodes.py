@@ -52,7 +52,7 @@ def test_checks_and_metrics_follow_a_shrinking_fleet(capfd):
 
 @pytest.mark.parametrize("store", ["lmdb", "memory"])
 def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
-    with make_small_cluster("n1", "n2", directory__store=store) as cluster:
+    with make_small_cluster("n1", "n2", directory__store=store, directory__scan="500ms") as cluster:
         cli = make_site_cli(capfd, cluster)
         remedy = "waits for main/n2: start it or, if it is gone, run `pinfold drain main/n2`"
         cluster.terminate("n2")

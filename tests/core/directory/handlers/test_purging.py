@@ -24,7 +24,7 @@ from pinfold.core.directory.state import (
 )
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import RETIRING, CopyId, NodeName, Reason, State, Tier
-from pinfold.core.reports import Condition, InventoryEntry, StoreScanned, TierFill
+from pinfold.core.reports import Condition, InventoryEntry, Part, StoreScanned, Symptom, TierFill
 from tests.support.bare_directory import NOW, add_node, make_context
 from tests.support.directory_harness import (
     CLIENT,
@@ -592,3 +592,11 @@ def test_only_a_disk_that_was_left_out_counts_as_skipped() -> None:
         state.marks[name] = Mark(cluster)
         state.membership.links[name] = NodeLink(tiers=tiers)
     assert purging.list_nodes_without_their_disk(state) == ("left out",)
+
+
+def test_blocker_points_to_a_failing_disk() -> None:
+    ctx = make_context()
+    for name, part in (N1, Part.LATENCY), (N2, Part.DISK):
+        add_node(ctx, name)
+        ctx.state.membership.links[name] = NodeLink(ready=True, symptoms=(Symptom(part, "", ""),))
+    assert purging.describe_purge_blocker(ctx.state).endswith("(check the disk of n2)")
