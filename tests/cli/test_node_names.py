@@ -2,6 +2,7 @@
 
 import pytest
 
+from pinfold.processes.probe import find_free_port
 from tests.support.processes import make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
 
@@ -52,3 +53,9 @@ def test_ambiguous_or_contradictory_name_is_refused(cells, capfd):
     assert "such as c1/twin" in cli("drain", "twin", code=2).err
     assert "such as c1/twin" in cli("status", "--node=twin", code=2).err
     assert "not in cell c1" in cli("drain", "c2/twin", "--cell=c1", code=2).err
+
+
+def test_bare_name_is_not_guessed_while_a_cell_is_silent(cells, capfd):
+    endpoints = f"c1=tcp://127.0.0.1:{find_free_port()},{cells[1]}"
+    cli = make_cli_runner(capfd, ["--endpoints", endpoints, "--set=client.cell_wait=500ms"])
+    assert "name the node with its cell" in cli("drain", "twin", code=2).err
