@@ -159,7 +159,7 @@ class Top(App[None]):
 
     def _fill_table(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
-        position = table.scroll_y
+        position = round(table.scroll_y)
         table.clear()
         # Wrap each cell in `Text`, because textual parses a plain string as markup.
         table.add_rows([Text(escape_unprintable(cell)) for cell in row] for row in rows)
