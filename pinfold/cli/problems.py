@@ -62,10 +62,11 @@ def list_silent_nodes(report: StatusReport, samples: Samples) -> list[NodeName]:
 
 
 def _list_cells_without_service(report: StatusReport) -> list[str]:
+    """Omit a cell whose directory cannot commit: that is why its nodes are not ready."""
     return [
         f"cell {name}".strip()
         for name, cell in get_cell_reports(report).items()
-        if cell and not any(line.is_in_service for line in cell.nodes)
+        if cell and not cell.trouble and not any(line.is_in_service for line in cell.nodes)
     ]
 
 

@@ -99,6 +99,7 @@ def test_each_node_problem_has_its_verdict(node, problems):
         (ReportedCell(()), "fail directory"),
         (ReportedCell((ProbedNode(evolve(LINE, draining=True)),)), "fail directory"),
         (ReportedCell((ProbedNode(evolve(LINE, ready=False)),)), "fail directory"),
+        (ReportedCell((), trouble="full"), "fail groups"),
         (ReportedCell((NODE,), trouble="full"), "fail groups"),
         (ReportedCell((NODE,), is_elected=True), "warn standby"),
         (ReportedCell((NODE,), (STANDBY,), is_elected=True), ""),

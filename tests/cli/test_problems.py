@@ -76,3 +76,8 @@ def test_healthy_cell_does_not_hide_one_without_nodes(nodes):
     report = merge_status({"main": make_report(NODES), "empty": make_report(nodes)})
     assert list_unhealthy(report, SAMPLES) == ["cell empty"]
     assert describe_problems(report, SAMPLES)[1].startswith("cell empty: no node accepts puts")
+
+
+def test_directory_that_cannot_commit_is_not_blamed_on_nodes():
+    problems = describe_problems(make_report([], trouble="read-only"), {})
+    assert problems == ["unhealthy: directory", "no new groups: read-only"]

@@ -178,7 +178,10 @@ def _judge_cell(cell: ProbedCell, config: Config) -> list[Finding]:
 
 def _judge_reported_cell(cell: ReportedCell, endpoint: str, settings: Settings) -> list[Finding]:
     nodes = [node for node in cell.nodes if not node.line.is_retired]
-    findings = [_judge_readiness(nodes, endpoint), *map(_judge_standby, cell.standbys)]
+    findings = [
+        _judge_readiness(nodes, endpoint, cell.trouble),
+        *map(_judge_standby, cell.standbys),
+    ]
     if cell.is_elected and not cell.standbys:
         findings.append(Finding("standby", WARN, "no standby is ready: start another directory"))
     if cell.trouble:
@@ -193,13 +196,14 @@ def _judge_reported_cell(cell: ReportedCell, endpoint: str, settings: Settings) 
     return findings
 
 
-def _judge_readiness(nodes: list[ProbedNode], endpoint: str) -> Finding:
+def _judge_readiness(nodes: list[ProbedNode], endpoint: str, trouble: str) -> Finding:
     missing = [node.line.node for node in nodes if not (node.line.alive and node.line.ready)]
     ready_count = len(nodes) - len(missing)
     summary = f"{endpoint} is reachable; {ready_count} of {len(nodes)} nodes are ready"
     if missing:
         summary += f", but not {', '.join(missing)}"
-    if not any(node.line.is_in_service for node in nodes):
+    # While the directory cannot commit, no node gets ready, and starting one would not help.
+    if not trouble and not any(node.line.is_in_service for node in nodes):
         return Finding("directory", FAIL, f"{summary}; {NO_SERVICE}")
     return Finding("directory", WARN if missing else OK, summary)
 
