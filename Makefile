@@ -52,9 +52,10 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
 
-## Time the README's transformers example with a 900-token prompt
+## Time the README's transformers example, then Gemma 3, Qwen3.5 and a batch
 demo-transformers: transformers
 	$(BIN)/python -m benchmarks.transformers_prefix
+	$(BIN)/python -m benchmarks.transformers_models
 
 ## List the targets
 help:
@@ -212,11 +213,11 @@ torch: $(STAMP)
 	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
 	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
 
-## Also install transformers, PEFT and a 270 MB model
+## Also install transformers, PEFT, bitsandbytes and a 270 MB model
 # PEFT depends on torch, so without this check pip could fetch the CUDA build.
 transformers: torch
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
-	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0
+	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
 	get('HuggingFaceTB/SmolLM2-135M-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors'])"
 

@@ -22,6 +22,7 @@ nav:
       - docs/architecture.md
       - docs/engines/vllm.md
       - docs/engines/others.md
+      - docs/engines/transformers.md
       - docs/engines/identity.md
       - docs/client.md
       - docs/embedding.md

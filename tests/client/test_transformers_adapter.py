@@ -1,5 +1,6 @@
 """`PrefixCache` with the real transformers and PEFT libraries, on tiny random models."""
 
+import re
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -108,9 +109,10 @@ def test_keys_and_values_of_different_shapes_are_cached(cache):
 def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
     cached = make_prefix_cache(make_tiny_model(), cache)
     lengths = []
-    embedding = cached.model.get_input_embeddings()
     monkeypatch.setattr(
-        embedding, "forward", lambda ids: lengths.append(ids.shape[1]) or embedding.weight[ids]
+        torch.nn.Embedding,
+        "forward",
+        lambda self, ids: lengths.append(ids.shape[1]) or self.weight[ids],
     )
     for _ in range(2):
         cached.generate(PROMPT, max_new_tokens=1)
@@ -212,20 +214,31 @@ def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
         test(cache)
 
 
-def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
-    program = (
-        (Path(__file__).parents[2] / "README.md")
-        .read_text(encoding="utf-8")
-        .split("```python\n")[1]
-        .partition("```")[0]
-    )
+def read_examples(page):
+    """Return a page's Python examples, with the path of the downloaded model for its name."""
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     weights = import_module("huggingface_hub").try_to_load_from_cache(name, "model.safetensors")
     if not isinstance(weights, str):
         pytest.skip(f"needs {name}: make transformers")
+    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    _, *parts = text.replace(name, str(Path(weights).parent)).split("```python\n")
+    return [part.partition("```")[0] for part in parts]
+
+
+@pytest.mark.slow
+def test_guides_questions_and_chat_hit(tmp_path, monkeypatch, capsys):
+    lines = iter(["Is it open at noon? " * 8, "And at ten?", ""])
+    program = "".join(read_examples("docs/engines/transformers.md"))
+    monkeypatch.chdir(tmp_path)
+    exec(program, {"input": lambda _: next(lines)})  # noqa: S102
+    assert re.findall(r"(\d+) tokens cached", capsys.readouterr().out) == ["0", "128", "128", "192"]
+
+
+def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
+    program = read_examples("README.md")[0]
     monkeypatch.chdir(tmp_path)
     for _ in range(2):
-        exec(program.replace(name, str(Path(weights).parent)), {})  # noqa: S102
+        exec(program, {})  # noqa: S102
     cold, warm = [line.split(" ", 1) for line in capsys.readouterr().out.splitlines()]
     assert (cold[0], warm[0], warm[1]) == ("0", "128", cold[1])
 
@@ -233,13 +246,12 @@ def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     "options",
     [
-        {"prompt": PROMPT.repeat(2, 1)},
+        {"prompt": torch.cat([PROMPT, 0 * PROMPT], 1)},
         {"num_beams": 2},
         {"attention_mask": (PROMPT > 10).long()},
         {"use_cache": False},
         {"prompt": PROMPT * (PROMPT > 10)},
         {"position_ids": 2 * torch.arange(150, device=DEVICE)[None]},
-        {"do_sample": True, "num_return_sequences": 2},
         {"output_hidden_states": True},
         {"cache_implementation": "static"},
         {"prompt_lookup_num_tokens": 2},
@@ -266,8 +278,13 @@ def make_model_with_forward_hook():
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: make_tiny_model("mistral", sliding_window=16), "full attention"),
-        (lambda: make_tiny_model("mamba"), "full attention"),
+        (
+            lambda: make_tiny_model(
+                "jamba", attn_layer_period=2, attn_layer_offset=1, use_mamba_kernels=False
+            ),
+            "model type jamba",
+        ),
+        (lambda: make_tiny_model("mamba"), "model type mamba"),
         (
             lambda: make_tiny_model("t5", decoder_start_token_id=0, d_ff=8, num_decoder_layers=2),
             "decoder-only",

@@ -8,7 +8,7 @@ import pytest
 if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
-from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES
+from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES, MULTIMODAL_TYPES
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
     cache_fixture,
@@ -19,6 +19,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     single_torch_thread,
     torch,
 )
+from tests.support.architectures import ARCHITECTURES, WINDOW
 
 FORKED = torch.cat([PROMPT[:, :70], PROMPT[:, :20]], 1)
 """A prompt that has the first chunk of `PROMPT`, but another length and other later tokens."""
@@ -31,7 +32,6 @@ SMALL = {
     **dict.fromkeys(["n_group", "topk_group", "n_shared_experts"], 1),
     **dict.fromkeys(["ffn_hidden_size", "ffn_dim", "word_embed_proj_dim"], 32),
     "rotary_dim": 4,
-    "sliding_window": None,
 }
 """Small values for the settings that only some models have."""
 SPECIAL = {
@@ -40,20 +40,35 @@ SPECIAL = {
         "attn_config": {"kv_n_heads": 2, "rope_theta": 1e4, "clip_qkv": 8.0},
         "ffn_config": {"hidden_size": 32, "ffn_hidden_size": 32},
     },
-    "exaone4": {"layer_types": ["full_attention"] * 2},
+    "starcoder2": {"sliding_window": WINDOW},
     "gpt_neo": {"attention_types": [[["global", "local"], 1]], "window_size": 16},
 }
+TESTED_AS_ARCHITECTURES = {each.model_type for each in ARCHITECTURES.values()}
+
+
+def test_each_multimodal_type_is_tested():
+    assert MULTIMODAL_TYPES <= TESTED_AS_ARCHITECTURES
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")  # some models use torch.jit
-@pytest.mark.parametrize("kind", sorted(MODEL_TYPES))
-def test_listed_model_gives_equal_logits_after_a_hit(cache, kind):
+@pytest.mark.parametrize("kind", sorted(MODEL_TYPES - TESTED_AS_ARCHITECTURES))
+def test_listed_model_gives_equal_logits_after_a_hit(cache, kind, caplog):
+    caplog.set_level("INFO", "pinfold.engines")
     settings = import_module("transformers").AutoConfig.for_model(kind).to_dict()
     config = {name: value for name, value in SMALL.items() if name in settings}
+    if settings.get("sliding_window"):
+        config["sliding_window"] = WINDOW
+    if len(layer_types := sorted(set(settings.get("layer_types") or ()))) > 1:
+        config["layer_types"] = layer_types
     model = make_tiny_model(kind, num_key_value_heads=4, **config | SPECIAL.get(kind, {}))
     cached = make_prefix_cache(model, cache)
     assert [count_hit_tokens(cached, each, use_cache=True) for each in (PROMPT, FORKED)] == [0, 64]
+    (parts,) = [each for each in list_engine_warnings(caplog) if "identity parts" in each]
+    assert '"attributes"' not in parts, "an unedited model must keep its earlier identity"
+    batch = torch.cat([PROMPT[:, :100], torch.nn.functional.pad(FORKED, (10, 0))])
+    has_window = any(import_module("transformers").DynamicCache(config=model.config).is_sliding)
+    assert count_hit_tokens(cached, batch, use_cache=True) == (0 if has_window else 64)
 
 
 def make_peft_model(method, **options):
@@ -117,13 +132,8 @@ UNKNOWN = {
     "model type roformer": lambda: make_tiny_model("roformer"),
     "model type phimoe": lambda: make_tiny_model("phimoe"),
     "is_causal=False": lambda: make_tiny_model(is_causal=False),
-    "rope_type='longrope'": lambda: make_tiny_model(
-        rope_parameters={
-            "rope_type": "longrope",
-            "short_factor": [1.0] * 4,
-            "long_factor": [4.0] * 4,
-            "original_max_position_embeddings": 100,
-        }
+    "cache layer DynamicCompressedLayer": lambda: make_tiny_model(
+        layer_types=["indexed_attention"] * 2
     ),
     "rope_type='dynamic'": lambda: make_tiny_model(rope_scaling={"type": "dynamic", "factor": 2.0}),
     "LlamaAttention is not causal": make_model_with_bidirectional_layers,
@@ -150,7 +160,7 @@ def test_inputs_besides_tokens_neither_load_nor_store(cache, name):
     cached = make_prefix_cache(make_tiny_model("gpt2"), cache)
     value = {
         "inputs_embeds": torch.rand(1, 150, 32, device=PROMPT.device),
-        "token_type_ids": torch.ones_like(PROMPT),
+        "token_type_ids": torch.zeros_like(PROMPT),
     }[name]
     calls = [{name: value}, {}, {name: value}, {}]
     assert [count_hit_tokens(cached, **options) for options in calls] == [0, 0, 0, 128]

@@ -66,7 +66,9 @@ def test_second_pipeline_call_loads_the_prompt(model, wrap_with_prefix_cache):
     [("w3 w4", {}), (TEXT, {"num_beams": 2}), ([TEXT, "w3 w4"], {"batch_size": 2})],
     ids=["short", "beams", "batch"],
 )
-def test_uncacheable_call_gives_the_models_result(model, wrap_with_prefix_cache, prompts, options):
+def test_call_without_a_hit_gives_the_models_result(
+    model, wrap_with_prefix_cache, prompts, options
+):
     generate = make_pipeline(model)
     expected = generate(prompts, **OPTIONS | options)
     model.generate = wrap_with_prefix_cache(model).generate

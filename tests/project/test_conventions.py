@@ -77,7 +77,7 @@ MULTI_MODULE_LIBRARIES = {
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
     "transformers": (
-        "pinfold/engines/transformers/prefix_cache.py",
+        "pinfold/engines/transformers/",
         "pinfold/workloads/traces/prompts.py",
     ),
     "transitions": ("pinfold/verify/lifecycle.py", "pinfold/verify/course/"),

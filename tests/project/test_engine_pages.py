@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES, MULTIMODAL_TYPES
+
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = {"vllm": "vllm/tested.py", "sglang": "sglang/storage.py", "lmcache": "lmcache.py"}
 
@@ -22,6 +24,11 @@ def test_engine_table_lists_each_adapters_tested_version():
             == documented
             == re.findall(r'"(.*?)"', tested)
         )
+
+
+def test_specification_lists_every_transformers_type():
+    documented = set(find_in_file(r"`(\w+)`", "specs/engines.md"))
+    assert documented >= MODEL_TYPES | MULTIMODAL_TYPES | ADAPTER_TYPES
 
 
 def list_replaced_methods(file):

@@ -1,4 +1,4 @@
-"""The transformers adapter. Use `PrefixCache`, as described in `docs/engines/others.md`."""
+"""The transformers adapter. Use `PrefixCache`, as described in `docs/engines/transformers.md`."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

@@ -1,0 +1,249 @@
+"""One call of `generate`: load its prefix, compute the rest, and store that.
+
+KV is stored in chunks, for every token and layer. A recurrent layer's state cannot be cut back to
+an earlier token, so the prefill pauses to store it, and a hit ends at such a pause. See
+transformers models in specs/engines.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import torch
+from attrs import evolve
+
+from pinfold.client.keys import chain_keys
+from pinfold.core.ids import Key, Layout
+from pinfold.engines.transformers.layers import (
+    TOKEN_DIM,
+    Tensors,
+    WindowHistory,
+    slice_tokens,
+    split_into_chunks,
+    view_as_block,
+)
+from pinfold.engines.transformers.live_model import LiveModel
+from pinfold.engines.transformers.models import Uncacheable
+from pinfold.engines.transformers.prompts import Prompt
+from pinfold.engines.transformers.transfers import Transfers
+
+STATE_TOKENS: Final = 512
+"""The distance between the stored states of a long prompt."""
+
+
+class CachedCall:
+    """Call `load`, and then `generate`. The constructor raises `Uncacheable` or `Unidentified`."""
+
+    def __init__(
+        self, model: LiveModel, prompt: Prompt, transfers: Transfers, chunk_tokens: int, tenant: str
+    ) -> None:
+        self._model = model
+        self._prompt = prompt
+        self._transfers = transfers
+        self._chunk_tokens = chunk_tokens
+        self._tenant = tenant
+        self._model_state = model.identify()
+        self._format = self._model_state.format
+        self._check_prompt()
+        self._chain = self._make_chain(prompt.tokens)
+        if self._format.states:
+            del self._chain[prompt.reusable_tokens // chunk_tokens :]
+        self._past = model.make_past()
+        self._histories = {number: WindowHistory() for number in self._format.windows}
+        self._loaded_tokens = 0
+        self._prefilled_tokens = 0
+        self._stored_chunks = 0
+        self.has_model_changed = False
+
+    def _check_prompt(self) -> None:
+        width = self._prompt.width
+        if width > (limit := self._model_state.token_limit):
+            raise Uncacheable(f"with LongRoPE, only prompts of up to {limit} tokens are cached")
+        fills_window = any(window <= width for window in self._format.windows.values())
+        if any(self._prompt.paddings) and (fills_window or self._format.states):
+            raise Uncacheable("padded prompts need full attention in every layer")
+
+    def _make_chain(self, tokens: list[int]) -> list[Key]:
+        return chain_keys(
+            tokens[: self._model_state.token_limit],
+            self._model_state.identity,
+            Layout(),
+            max(1, len(self._format.kv)),
+            chunk_tokens=self._chunk_tokens,
+            tenant=self._tenant,
+        )
+
+    def _make_state_keys(self, chunks: int) -> list[Key]:
+        """Return a key per layer, because a large model's whole state exceeds a group's size."""
+        return [_make_state_key(self._chain[chunks - 1], layer) for layer in self._format.states]
+
+    def load(self) -> int:
+        """Load the longest prefix that arrives, and return its length in tokens."""
+        usable = len(self._chain)
+        if self._format.kv:
+            usable = self._transfers.find_prefix(self._chain, needs_state=bool(self._format.states))
+            self._stored_chunks = usable
+        state_ends = []
+        if self._format.states:
+            state_ends = self._find_states(usable)
+            usable = max(state_ends, default=0)
+        kv: list[Tensors] = []
+        if self._format.kv and usable:
+            kv, buffers = self._format.allocate_kv(usable, self._chunk_tokens)
+            arrived = self._transfers.load(self._chain[:usable], buffers)
+            if arrived < usable:
+                usable = arrived
+                self._stored_chunks = arrived
+        if self._format.states:
+            usable = self._load_last_state([end for end in state_ends if end <= usable])
+        tokens = min(usable * self._chunk_tokens, self._prompt.reusable_tokens)
+        if tokens:
+            self._format.restore_kv(self._past, kv, tokens)
+        self._loaded_tokens = tokens
+        self._prefilled_tokens = tokens
+        return tokens
+
+    def _find_states(self, chunks: int) -> list[int]:
+        """Return the numbers of chunks, up to `chunks`, after which a state is cached."""
+        # A state's last layer is stored last, and evicted first.
+        last_layer = max(self._format.states)
+        keys = [_make_state_key(chunk, last_layer) for chunk in self._chain[:chunks]]
+        return [end for end, route in enumerate(self._transfers.find_each(keys), 1) if route]
+
+    def _load_last_state(self, ends: list[int]) -> int:
+        """Restore the last of these states that arrives whole, and return its end, or 0."""
+        for end in reversed(ends):
+            if not self._transfers.can_load:
+                break
+            states = self._format.allocate_states()
+            buffers = [[view_as_block(layer)] for layer in states]
+            if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
+                self._format.restore_states(self._past, states, end * self._chunk_tokens)
+                return end
+        return 0
+
+    def generate(self, generate: Callable[..., Any]) -> Any:
+        """Return the result of `generate`, which has all its arguments except the cache."""
+        self._model.reset_position_offset()
+        if self._prompt.is_single:
+            return self._generate_one(generate)
+        if not self._chain:
+            return generate()
+        with self._watch_layers():
+            self._prefill_and_store_states()
+            self._prefill(self._prompt.reusable_tokens)
+        self._store()
+        self._expand_to_all_sequences()
+        return generate(**{self._model.cache_argument: self._past})
+
+    def _generate_one(self, generate: Callable[..., Any]) -> Any:
+        try:
+            with self._watch_layers():
+                self._prefill_and_store_states()
+                output = generate(**{self._model.cache_argument: self._past})
+            # The next prompt of a chat contains the reply. Its last token has no KV yet.
+            computed = getattr(output, "sequences", output)[0, :-1].tolist()
+            if not self._format.states and computed[: self._prompt.width] == self._prompt.tokens:
+                self._chain = self._make_chain(computed)
+            return output
+        finally:  # a stopped reply keeps its prefill
+            self._store()
+
+    def _expand_to_all_sequences(self) -> None:
+        paddings = self._prompt.paddings
+        if not any(paddings):
+            self._past.reorder_cache(torch.zeros(len(paddings), dtype=torch.long))
+            return
+        # Shift each row's KV instead of its padding, so that `generate` gets the caller's input.
+        columns = min(paddings) + self._prefilled_tokens
+        kv = self._format.pad_kv(self._past, paddings, columns)
+        self._past = self._model.make_past()
+        self._format.restore_kv(self._past, kv, columns)
+
+    @contextmanager
+    def _watch_layers(self) -> Iterator[None]:
+        """Record KV before its window drops it, and notice adapters that change only briefly."""
+        weights = self._model_state.weights
+        update = self._past.update
+        first_layer = min(self._format.kv, default=0)
+
+        def watch(keys: Any, values: Any, layer_idx: int, *args: Any, **kwargs: Any) -> Any:
+            if layer_idx in self._histories:
+                self._histories[layer_idx].append(keys, values)
+            is_prefill = keys is not None and keys.shape[TOKEN_DIM] > 1
+            if (is_prefill or layer_idx == first_layer) and weights.have_adapters_switched():
+                self.has_model_changed = True
+            return update(keys, values, layer_idx, *args, **kwargs)
+
+        if self._histories or weights.switches:
+            self._past.update = watch
+        try:
+            yield
+        finally:
+            vars(self._past).pop("update", None)  # the caller may get this cache, and use it
+
+    def _prefill(self, end: int) -> None:
+        if end > self._prefilled_tokens:
+            self._model.prefill(self._past, self._prompt.tokens[:end], self._prefilled_tokens)
+            self._prefilled_tokens = end
+
+    def _prefill_and_store_states(self) -> None:
+        for end in self._choose_state_ends() if self._format.states else ():
+            if self._can_store():
+                self._prefill(end * self._chunk_tokens)
+                self._store(state_end=end)
+
+    def _choose_state_ends(self) -> list[int]:
+        """Return the numbers of chunks after which a later prompt is likely to continue."""
+        last = len(self._chain)
+        interval = max(1, STATE_TOKENS // self._chunk_tokens)
+        while interval > max(1, last // 2):  # a short document needs a state before its end too
+            interval //= 2
+        branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
+        ends = {*range(interval, last, interval), branch, last}
+        return sorted(end for end in ends if end * self._chunk_tokens > self._loaded_tokens)
+
+    def _can_store(self) -> bool:
+        return self._transfers.can_store and not self.has_model_changed
+
+    def _store(self, state_end: int = 0) -> None:
+        """Store the new chunks. With `state_end`, also store the state after that many chunks."""
+        chunks = self._collect_new_chunks() if self._can_store() else []
+        if not chunks and not state_end:
+            return
+        self.has_model_changed |= self._model.has_changed_since(self._model_state)
+        if not self._can_store():
+            return
+        self._transfers.store(self._chain, chunks, self._stored_chunks)
+        self._stored_chunks += len(chunks)
+        if state_end:
+            states = [[view_as_block(layer)] for layer in self._format.list_states(self._past)]
+            self._transfers.store(self._make_state_keys(state_end), states)
+
+    def _collect_new_chunks(self) -> list[list[Tensors]]:
+        """Return the chain's unstored chunks, as far as every layer has computed them."""
+        start = self._stored_chunks * self._chunk_tokens
+        end = len(self._chain) * self._chunk_tokens
+        layers = []
+        for number in self._format.kv:
+            layer = self._past.layers[number]
+            if number in self._histories:
+                pair = self._histories[number].join()
+                offset = self._loaded_tokens
+            else:
+                pair = (layer.keys, layer.values) if layer.is_initialized else ()
+                offset = 0
+            # An exception may have ended the prefill before this layer, or between its K and V.
+            if not pair or not all(each.numel() for each in pair):
+                return []
+            layers.append(slice_tokens(pair, start - offset, end - offset))
+        return split_into_chunks(layers, self._chunk_tokens)
+
+
+def _make_state_key(chunk: Key, layer: int) -> Key:
+    """Return the key of a layer's state after a chunk, in the cell of the chunk's chain."""
+    return evolve(
+        chunk, prefix=f"{chunk.prefix}-state{layer}", blocks=1, root=chunk.root or chunk.prefix
+    )

@@ -1,0 +1,140 @@
+"""The identity of a model in memory, and the forward passes that the adapter runs on it."""
+
+from __future__ import annotations
+
+import inspect
+from logging import Logger
+from typing import Any, Final, NamedTuple
+
+import torch
+import transformers
+
+from pinfold.engines.identity import (
+    LOCAL,
+    Identity,
+    Unidentified,
+    Weights,
+    extract_model_config_fields,
+    hash_json_value,
+)
+from pinfold.engines.identity.live_weights import Fingerprint, LiveWeights
+from pinfold.engines.transformers.attributes import (
+    Attributes,
+    find_edited_attributes,
+    read_default_attributes,
+)
+from pinfold.engines.transformers.layers import CacheFormat
+from pinfold.engines.transformers.models import (
+    Uncacheable,
+    find_reason_not_to_reuse,
+    find_token_limit,
+)
+
+_transformers: Final[Any] = transformers  # untyped, because transformers exports its names lazily
+
+
+class ModelState(NamedTuple):
+    """The model with one set of weights, adapters and settings."""
+
+    digest: str
+    """A hash of the identity's inputs and the device."""
+    weights: Fingerprint
+    identity: Identity
+    format: CacheFormat
+    token_limit: int
+    """The length beyond which a sequence has other KV for the same tokens."""
+
+
+class LiveModel:
+    """A model that its program may change at any time."""
+
+    def __init__(self, model: Any, engine: str, log: Logger) -> None:
+        self._model = model
+        self._engine = engine
+        self._log = log
+        self._weights = LiveWeights(model)
+        # PEFT and `torch.compile` wrap the model.
+        bases = [
+            each for each in model.modules() if isinstance(each, _transformers.PreTrainedModel)
+        ]
+        self._base = bases[0] if bases else model
+        self._arguments = inspect.signature(self._base.forward).parameters
+        self._defaults: tuple[object, Attributes] = (None, {})
+        self.cache_argument = "cache" if "cache" in self._arguments else "past_key_values"
+        self.latest_state: ModelState | None = None
+
+    def forget_weights(self) -> None:
+        self._weights = LiveWeights(self._model)
+
+    def identify(self) -> ModelState:
+        """Return the model's current state. Raises `Uncacheable` or `Unidentified`."""
+        digest, weights, parts = self._read_identity()
+        state = self.latest_state
+        if state is None or state.digest != digest:
+            # The configuration does not reliably give the shapes.
+            past = self.make_past()
+            self.prefill(past, [0], start=0)
+            identity = Identity(LOCAL, parts, lambda: Weights(LOCAL, weights.digest), log=self._log)
+            limit = find_token_limit(parts["config"])
+            state = ModelState(digest, weights, identity, CacheFormat(past), limit)
+            self.latest_state = state
+        return state._replace(weights=weights)
+
+    def has_changed_since(self, state: ModelState) -> bool:
+        """Return whether the identity differs, or a weight was written, even if it was restored."""
+        try:
+            digest, weights, _ = self._read_identity()
+        except (Uncacheable, Unidentified):
+            return True
+        return digest != state.digest or weights.stamps != state.weights.stamps
+
+    def _read_identity(self) -> tuple[str, Fingerprint, dict[str, Any]]:
+        model = self._model
+        fields = extract_model_config_fields(model.config)
+        if reason := find_reason_not_to_reuse(model, fields):
+            raise Uncacheable(reason)
+        weights = self._weights.fingerprint()
+        device = model.device.type
+        parts = {
+            "engine": self._engine,
+            "config": fields,
+            "attention": model.config.get_text_config(decoder=True)._attn_implementation,
+            "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device),
+            "device": device,
+            "adapters": {
+                name: each.to_dict() | {"base_model_name_or_path": ""}
+                for name, each in getattr(model, "peft_config", {}).items()
+            },
+        }
+        if edited := find_edited_attributes(self._base, self._get_default_attributes(fields)):
+            parts["attributes"] = hash_json_value(edited)
+        return hash_json_value([weights.digest, parts, model.device]), weights, parts
+
+    def _get_default_attributes(self, fields: dict[str, Any]) -> Attributes:
+        known_fields, defaults = self._defaults
+        if known_fields != fields:
+            defaults = read_default_attributes(self._base)
+            self._defaults = fields, defaults
+        return defaults
+
+    def make_past(self) -> Any:
+        return _transformers.DynamicCache(config=self._model.config)
+
+    def prefill(self, past: Any, tokens: list[int], start: int) -> None:
+        """Compute `tokens[start:]` into a cache that has the tokens before them."""
+        device = self._model.device
+        optional = {
+            "attention_mask": torch.ones((1, len(tokens)), dtype=torch.long, device=device),
+            "position_ids": torch.arange(start, len(tokens), device=device)[None],
+            "logits_to_keep": 1,
+        }
+        arguments = {name: value for name, value in optional.items() if name in self._arguments}
+        arguments[self.cache_argument] = past
+        ids = torch.tensor([tokens[start:]], device=device)
+        with torch.no_grad():
+            self._model(input_ids=ids, use_cache=True, **arguments)
+
+    def reset_position_offset(self) -> None:
+        """Clear the last image's offset, which Qwen adds to a call that starts with a cache."""
+        if hasattr(self._base.base_model, "rope_deltas"):
+            self._base.base_model.rope_deltas = None

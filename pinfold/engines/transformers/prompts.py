@@ -1,0 +1,110 @@
+"""Finds the tokens that alone determine the KV of a call of `generate`."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from pinfold.engines.transformers.models import MULTIMODAL_TYPES, Uncacheable
+
+HARMLESS: Final = frozenset(
+    {
+        "input_ids",
+        "attention_mask",
+        "logits_processor",
+        "stopping_criteria",
+        "prefix_allowed_tokens_fn",
+        "streamer",
+        "tokenizer",
+    }
+)
+"""Arguments of `generate`, besides generation settings, that need no special handling."""
+MODALITY_MASKS: Final = ("token_type_ids", "mm_token_type_ids")
+"""Arguments in which a multimodal model's processor marks text with 0."""
+UNSUPPORTED_SETTINGS: Final = ("cache_implementation", "token_healing", "prefill_chunk_size")
+
+
+class Prompt(NamedTuple):
+    """The sequences that a call generates: one for each sample of each row of its input."""
+
+    tokens: list[int]
+    """The tokens with which all sequences start, after their padding."""
+    paddings: list[int]
+    """For each sequence, the length of the padding on its left."""
+    width: int
+    """The length of each row, with its padding."""
+
+    @property
+    def is_single(self) -> bool:
+        """Whether there is one sequence, without padding."""
+        return self.paddings == [0]
+
+    @property
+    def reusable_tokens(self) -> int:
+        """The length of the longest hit. The last column is computed, for the first logits."""
+        return min(len(self.tokens), self.width - min(self.paddings) - 1)
+
+
+def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str, Any]) -> Prompt:
+    """Return a call's prompt. Raises `Uncacheable` unless its tokens alone determine its KV."""
+    config, model_kwargs = model._prepare_generation_config(generation_config, **options)
+    unknown = [name for name, value in model_kwargs.items() if not _is_harmless(model, name, value)]
+    unknown += [name for name in UNSUPPORTED_SETTINGS if getattr(config, name)]
+    if unknown:
+        raise Uncacheable(f"{', '.join(unknown)} is not supported")
+    if not config.use_cache:
+        raise Uncacheable("use_cache is off")
+    if config.get_generation_mode().value not in ("greedy_search", "sample"):
+        raise Uncacheable("only greedy search and sampling are supported")
+    if not isinstance(ids, torch.Tensor) or ids.ndim != 2 or not ids.numel():
+        raise Uncacheable("the prompt is not a matrix of token IDs")
+    mask = options.get("attention_mask")
+    if mask is None:
+        mask = _infer_mask(ids, config)
+    if mask.shape != ids.shape:
+        raise Uncacheable("attention_mask does not have the prompt's shape")
+    paddings = list(map(_measure_padding, mask.tolist()))
+    text_config = model.config.get_text_config(decoder=True)
+    if any(paddings) and getattr(text_config, "attn_temperature_tuning", False):
+        raise Uncacheable("with attn_temperature_tuning, KV depends on the padding")
+    rows = [row[padding:] for row, padding in zip(ids.tolist(), paddings, strict=True)]
+    samples = range(config.num_return_sequences)
+    return Prompt(
+        tokens=_find_shared_prefix(rows),
+        paddings=[padding for padding in paddings for _ in samples],
+        width=ids.shape[1],
+    )
+
+
+def _is_harmless(model: Any, name: str, value: Any) -> bool:
+    if value is None or name in HARMLESS:
+        return True
+    # In a text model such as GPT-2, the token type 0 has an embedding.
+    is_modality = name in MODALITY_MASKS and model.config.model_type in MULTIMODAL_TYPES
+    return is_modality and not value.any()
+
+
+def _infer_mask(ids: torch.Tensor, config: Any) -> torch.Tensor:
+    """Mask the padding token unless it also ends sequences, as `generate` does."""
+    pad_id: int | None = config.pad_token_id
+    eos_ids = [] if config.eos_token_id is None else config.eos_token_id
+    if pad_id is None or pad_id in torch.as_tensor(eos_ids):
+        return torch.ones_like(ids)
+    return ids != pad_id
+
+
+def _measure_padding(mask: list[int]) -> int:
+    padding = mask.count(0)
+    if set(mask[padding:]) != {1}:
+        raise Uncacheable("only padding on the left is supported")
+    return padding
+
+
+def _find_shared_prefix(rows: list[list[int]]) -> list[int]:
+    shared = []
+    for column in zip(*rows, strict=False):
+        if len(set(column)) > 1:
+            break
+        shared.append(column[0])
+    return shared

@@ -1,0 +1,196 @@
+"""`PrefixCache` with sliding windows, recurrent layers and multimodal checkpoints."""
+
+import pickle
+import weakref
+from importlib import import_module
+from importlib.util import find_spec
+
+import pytest
+
+if not all(map(find_spec, ("torch", "transformers", "peft"))):
+    pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
+
+import torch
+
+import pinfold
+from pinfold.engines.transformers import layers
+from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
+    cache_fixture,
+    list_engine_warnings,
+    make_prefix_cache,
+    single_torch_thread,
+)
+from tests.support.architectures import (
+    IMAGE_TOKEN,
+    LONGROPE,
+    OTHERS,
+    POPULAR,
+    SHORT_RANGE,
+    WINDOW,
+    ask,
+    build_model,
+    draw_tokens,
+    make_inputs,
+)
+
+CHUNK = 16
+DOCUMENT = draw_tokens(100, seed=0)
+FIRST = DOCUMENT + draw_tokens(35, seed=1)
+SECOND = DOCUMENT + draw_tokens(20, seed=2)
+THIRD = DOCUMENT + draw_tokens(5, seed=3)
+
+
+def wrap_model(name, cache, **settings):
+    return make_prefix_cache(build_model(name, **settings), cache, chunk_tokens=CHUNK)
+
+
+@pytest.mark.parametrize(
+    "name", [*POPULAR, *[pytest.param(name, marks=pytest.mark.slow) for name in OTHERS]]
+)
+def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog):
+    with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
+        chat = ask(wrap_model(name, cache), FIRST, reply=10)
+    with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
+        cached = wrap_model(name, cache)
+        hits = [
+            ask(cached, SECOND).hit,
+            ask(cached, THIRD, do_sample=True, num_return_sequences=2).hit,
+            ask(cached, chat.tokens + [7] * 5).hit,
+        ]
+    past = import_module("transformers").DynamicCache(config=cached.model.config)
+    is_recurrent = any(hasattr(layer, "conv_states") for layer in past.layers)
+    assert hits == ([64, 96, 128] if is_recurrent else [96, 96, 144])
+    assert list_engine_warnings(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "layer", "field"),
+    [
+        ("Gemma-3-1B", 0, "values"),
+        ("Gemma-3-1B", 1, "values"),
+        ("Gemma-4", 0, "keys"),
+        ("DeepSeek-V3", 0, "keys"),
+        ("Llama-4-text", 0, "values"),
+        ("LFM2", 0, "conv_states"),
+        ("Qwen3.5", 0, "conv_states"),
+        ("Qwen3.5", 0, "recurrent_states"),
+        ("Granite-4-H", 0, "recurrent_states"),
+        ("Nemotron-3", 0, "recurrent_states"),
+        ("Falcon-H1", 0, "recurrent_states"),
+        ("Falcon-H1", 0, "values"),
+    ],
+)
+def test_comparison_fails_if_a_loaded_layer_is_zeroed(cache, monkeypatch, name, layer, field):
+    restore = layers.CacheFormat.restore_kv
+
+    def restore_and_zero(self, past, *arguments):
+        restore(self, past, *arguments)
+        getattr(past.layers[layer], field)[0].zero_()
+
+    cached = wrap_model(name, cache)
+    assert [ask(cached, FIRST[:34]).hit for _ in range(2)] == [0, 32]
+    monkeypatch.setattr(layers.CacheFormat, "restore_kv", restore_and_zero)
+    with pytest.raises(AssertionError, match="the logits differ"):
+        ask(cached, FIRST[:34])
+
+
+@pytest.mark.parametrize("name", ["Gemma-3-1B", "Qwen3.5", "Granite-4-H"])
+def test_bfloat16_hit_in_inference_mode_is_close(cache, name):
+    cached = make_prefix_cache(build_model(name).bfloat16(), cache, chunk_tokens=CHUNK)
+    with torch.inference_mode():
+        assert [ask(cached, FIRST[:40], reply=1, tolerance=0.05).hit for _ in range(2)] == [0, 32]
+
+
+@pytest.mark.parametrize("name", ["Qwen3-VL", "Qwen3.5"])
+def test_image_runs_uncached_and_leaves_no_offset(cache, name):
+    cached = wrap_model(name, cache)
+    ask(cached, FIRST)
+    prompt = [*FIRST, 292, *[IMAGE_TOKEN] * 16, 293, 6]
+    image = {
+        "mm_token_type_ids": (torch.tensor([prompt]) == IMAGE_TOKEN).long(),
+        "pixel_values": torch.randn(64, 96),
+        "image_grid_thw": torch.tensor([[1, 8, 8]]),
+    }
+    assert ask(cached, prompt, **image).hit == 0
+    assert ask(cached, FIRST, mm_token_type_ids=0 * torch.tensor([FIRST])).hit == 128
+
+
+def test_only_token_types_of_text_are_cached(cache):
+    cached = wrap_model("Gemma-3-4B", cache)
+    ones = torch.ones(1, len(FIRST), dtype=torch.long)
+    hits = [ask(cached, FIRST, token_type_ids=kind * ones).hit for kind in (1, 0, 1, 0)]
+    assert hits == [0, 0, 0, 128]
+
+
+def count_stored_bytes(cache):
+    return sum(group.spec.size_bytes for group in list_groups(cache))
+
+
+def list_groups(cache):
+    return list(cache._loop.transport._directory.machine.state.groups.values())
+
+
+@pytest.mark.parametrize("name", ["Phi-4-mini", "GLM-4.5"])
+def test_longrope_hits_and_stores_only_in_its_short_range(cache, name):
+    """At the end of that range, Phi computes everything again, and other models continue."""
+    cached = wrap_model(name, cache, **LONGROPE)
+    long = draw_tokens(SHORT_RANGE + 1, seed=0)
+    assert ask(cached, long).hit == 0
+    assert ask(cached, long[:-3], reply=14).hit == 0
+    assert [ask(cached, prompt).hit for prompt in (long, long[:-1], long[:40])] == [0, 192, 32]
+    assert sum(len(group.spec.chunks) for group in list_groups(cache)) == SHORT_RANGE // CHUNK
+
+
+@pytest.mark.parametrize("name", ["Gemma-3-1B", "LFM2"])
+def test_stored_bytes_grow_linearly(cache, name):
+    cached = make_prefix_cache(build_model(name), cache)
+    totals = []
+    for length in 1_025, 2_049:
+        cached.generate(**make_inputs(draw_tokens(length, seed=length)), max_new_tokens=1)
+        totals.append(count_stored_bytes(cache))
+    assert totals[1] == 3 * totals[0] > 0
+
+
+def test_long_document_has_a_state_every_512_tokens(cache):
+    cached = make_prefix_cache(build_model("LFM2"), cache)
+    document = draw_tokens(1_400, seed=0)
+    assert [ask(cached, document[:end]).hit for end in (1_400, 1_300, 700)] == [0, 1_024, 512]
+
+
+def test_returned_cache_is_ordinary_and_holds_only_the_window(cache):
+    cached = wrap_model("Gemma-3-1B", cache)
+    for _ in range(2):
+        output = cached.generate(
+            **make_inputs(FIRST), min_new_tokens=75, max_new_tokens=75, return_dict_in_generate=True
+        )
+        keys = output.cache.layers[0].keys
+        assert keys.untyped_storage().nbytes() <= WINDOW * keys[:, :, 0].nbytes
+        assert b"pinfold" not in pickle.dumps(output.cache)
+    assert ask(cached, output.sequences[0].tolist()).hit == 208
+
+
+def test_window_history_releases_the_devices_tensors():
+    history = layers.WindowHistory()
+    references = []
+    for tokens in [500] + [1] * 200:
+        keys = torch.ones(1, 1, tokens, 1)
+        references.append(weakref.ref(keys))
+        history.append(keys, keys)
+        del keys
+        assert sum(each().numel() for each in references if each() is not None) < 64
+    assert history.join()[0].numel() == 700
+
+
+def test_only_the_last_window_of_a_hit_goes_to_the_device():
+    model = build_model("Gemma-3-1B")
+    described = layers.CacheFormat(model(torch.tensor([[5]])).cache)
+    for pair in described.kv.values():
+        pair[:] = [each._replace(device=torch.device("meta")) for each in pair]
+    loaded, _ = described.allocate_kv(10, CHUNK)
+    assert [keys.is_cpu for keys, _ in loaded] == [True, False] * 2
+    past = import_module("transformers").DynamicCache(config=model.config)
+    described.restore_kv(past, loaded, 160)
+    assert [layer.keys.shape[2] for layer in past.layers if layer.keys.is_meta] == [
+        WINDOW - 1,
+        160,
+    ] * 2
