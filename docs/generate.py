@@ -211,8 +211,8 @@ def generate_python_page() -> Blocks:
     """Yield python.md."""
     yield "# Python API"
     yield (
-        "Every class and function below can be imported from `pinfold`. For examples, see the "
-        "[client guide](../client.md)."
+        "Every class and function below, except `PrefixCache`, can be imported from `pinfold`. "
+        "For examples, see the [client guide](../client.md)."
     )
     sections: dict[str, list[str]] = {
         "Functions": [],
@@ -234,6 +234,30 @@ def generate_python_page() -> Blocks:
         sections[title] += format_api_entry(name, value)
     for title, blocks in sections.items():
         yield from (f"## {title}", *blocks)
+    yield from format_prefix_cache()
+
+
+def format_prefix_cache() -> Blocks:
+    """Describe `PrefixCache` from its source, because importing it needs torch."""
+    source = Path(pinfold.__file__).parent / "engines/transformers/prefix_cache.py"
+    module = ast.parse(source.read_text(encoding="utf-8"))
+    (adapter,) = [each for each in module.body if isinstance(each, ast.ClassDef)]
+    yield from ("## transformers", "### `PrefixCache`")
+    yield "Import it from `pinfold.engines.transformers` ([guide](../engines/transformers.md))."
+    yield ast.get_docstring(adapter) or ""
+    for method in [each for each in adapter.body if isinstance(each, ast.FunctionDef)]:
+        arguments = ast.unparse(method.args).removeprefix("self").removeprefix(", ")
+        if method.name == "__init__":
+            yield f"```python\nPrefixCache({arguments})\n```"
+        elif not method.name.startswith("_"):
+            yield f"#### `PrefixCache.{method.name}`"
+            is_property = bool(method.decorator_list)
+            yield (
+                "Read-only property."
+                if is_property
+                else f"```python\n{method.name}({arguments})\n```"
+            )
+            yield ast.get_docstring(method) or ""
 
 
 def format_api_directives(*names: str) -> Blocks:
