@@ -2,7 +2,7 @@
 
 A checksum is a non-negative integer of at most 63 bits, so that it fits the plain record encoding
 (`core/plain.py`). Checksums detect accidental corruption, not tampering, and a manifest hash over
-them (`core.ids.manifest_hash`) is no stronger. This is the only module that imports xxhash.
+them (`core.ids.manifest_hash`) is no stronger. Only this module imports xxhash and zlib-ng.
 """
 
 from __future__ import annotations
@@ -30,8 +30,14 @@ _KEPT_BYTES: Final = 2**16
 MASK_63: Final = 2**63 - 1
 
 
-def _make_crc32() -> Checksum:
-    return zlib.crc32
+@cache
+def find_fastest_crc32() -> Callable[..., int]:
+    """Return `zlib.crc32`, or the faster equivalent of zlib-ng if that is installed."""
+    try:
+        from zlib_ng.zlib_ng import crc32
+    except ImportError:
+        return zlib.crc32
+    return crc32
 
 
 def _make_xxh3() -> Checksum:
@@ -112,7 +118,7 @@ def _make_gpu_checksum_function() -> Checksum:
 
 
 _FACTORIES: Final[dict[str, Callable[[], Checksum]]] = {
-    "crc32": _make_crc32,
+    "crc32": find_fastest_crc32,
     "xxh3": _make_xxh3,
     DEVICE_CHECKSUM: _make_gpu_checksum_function,
 }

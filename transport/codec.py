@@ -19,9 +19,12 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any, Final
 
+from attrs import evolve, fields_dict
+
 from pinfold.core.ids import Peer
 from pinfold.core.plain import PlainError, UnknownClass
 from pinfold.packing import Dialect, Packer
+from pinfold.packing.packer import extract_blobs, insert_blobs
 from pinfold.transport.base import (
     LIMITS,
     BadBytes,
@@ -48,6 +51,7 @@ Block = bytes | memoryview
 
 _envelope_packer: Final = Packer(Envelope, Dialect.TOLERANT)
 _LENGTH: Final = struct.Struct(">I")
+_BLOCKS_POSITION: Final = list(fields_dict(Envelope)).index("blocks")
 
 
 @cache
@@ -69,6 +73,22 @@ def encode_message(
         pack_batch([envelope], version),
         *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload),
     ]
+
+
+def encode_frame_in_pieces(message: Any, source: str, *, limits: Limits) -> list[Block]:
+    """Return pieces that join to the only frame of `encode_message`. No block is copied.
+
+    Raise `Oversize` also for a payload that would need frames of its own.
+    """
+    blocks: list[Block] = []
+    if payload_field := PAYLOAD_FIELDS.get(type(message)):
+        blocks, size = _validate_payload(getattr(message, payload_field), limits)
+        if size > limits.parcel_bytes:
+            raise Oversize(f"{size} bytes exceed parcel_bytes ({limits.parcel_bytes})")
+        message = evolve(message, **{payload_field: ()})
+    envelope, _ = encode_envelope(message, source, store="", limits=limits)
+    pieces = insert_blobs(envelope, _BLOCKS_POSITION, blocks)
+    return [PREFIX, _LENGTH.pack(sum(map(len, pieces))), *pieces]
 
 
 def pack_batch(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
@@ -161,12 +181,29 @@ def decode_message(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tupl
     """
     if not frames:
         raise BadBytes("the message has no frames")
-    envelopes = split_batch(frames[0], limits=limits)
-    if len(envelopes) != 1:
-        raise BadBytes(f"expected one message, got {len(envelopes)}")
-    envelope = decode_envelope(envelopes[0], limits=limits)
+    envelope = decode_envelope(_get_only_envelope(frames[0], limits), limits=limits)
     attach_payload(envelope, frames[1:])
     return envelope.source, envelope.message
+
+
+def decode_frame_in_place(frame: Buffer, *, limits: Limits) -> tuple[Peer, Any]:
+    """Like `decode_message([frame])`, but the blocks are views that keep the frame alive."""
+    try:
+        rest, blocks = extract_blobs(_get_only_envelope(frame, limits), _BLOCKS_POSITION)
+    except PlainError as error:
+        raise BadBytes(f"invalid message: {error}") from None
+    envelope = decode_envelope(rest, limits=limits)
+    attach_payload(envelope, ())  # refuses an envelope that announces further frames
+    if blocks:
+        _attach_inner_blocks(envelope, blocks, limits)
+    return envelope.source, envelope.message
+
+
+def _get_only_envelope(frame: Buffer, limits: Limits) -> memoryview:
+    envelopes = split_batch(frame, limits=limits)
+    if len(envelopes) != 1:
+        raise BadBytes(f"expected one message, got {len(envelopes)}")
+    return envelopes[0]
 
 
 def split_batch(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
@@ -230,13 +267,18 @@ def decode_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
     if envelope.groups:
         _check_declared_sizes(envelope.groups, limits)
     if envelope.groups or envelope.blocks:
-        payload_field = PAYLOAD_FIELDS[type(envelope.message)]
-        if not payload_field or (envelope.groups and envelope.blocks):
-            raise BadBytes(f"{type(envelope.message).__name__} has an unexpected payload")
-        if len(envelope.blocks) > limits.blocks_max:
-            raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
-        setattr(envelope.message, payload_field, envelope.blocks)
+        _attach_inner_blocks(envelope, envelope.blocks, limits)
     return envelope
+
+
+def _attach_inner_blocks(envelope: Envelope, blocks: tuple[Block, ...], limits: Limits) -> None:
+    """Give a message the blocks that were inside its envelope, if it may have a payload."""
+    payload_field = PAYLOAD_FIELDS[type(envelope.message)]
+    if not payload_field or (envelope.groups and blocks):
+        raise BadBytes(f"{type(envelope.message).__name__} has an unexpected payload")
+    if len(blocks) > limits.blocks_max:
+        raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
+    setattr(envelope.message, payload_field, blocks)
 
 
 def _check_declared_sizes(groups: Sequence[Sequence[int]], limits: Limits) -> None:

@@ -21,9 +21,11 @@ from pinfold.client.options import ClientOptions
 from pinfold.client.runner import GRACE_MS
 from pinfold.client.writer import SteppedWriter
 from pinfold.core.client.calls import Done, GotGroup, Op, ReserveGroup
+from pinfold.core.client.loads import list_buffers_by_chunk
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Key, Tier
+from pinfold.core.ids import Key, Peer, Tier
+from pinfold.core.requests import Blocks
 from pinfold.embed.endpoint import DIRECTORY, Endpoint, EndpointStopped, check_running
 from pinfold.embed.reservations import AsyncReservation, Reservation
 from pinfold.embed.servers import NodeEndpoint, get_pool_guards
@@ -53,6 +55,15 @@ class _SteppedLoop(LoopRunner):
             False  # the application waits between iterations, so new calls must wake it
         )
         return exit_code
+
+    def _accept_blocks(self, source: Peer, response: Blocks) -> bool:
+        """Copy the blocks out of their message, unless they go into the caller's buffers."""
+        state = self.machine.state
+        exchange = state.exchanges.get(response.token)
+        read = state.calls.get(exchange.owner) if exchange else None
+        if read is not None and not all(list_buffers_by_chunk(state, read)):
+            response.data = tuple(map(bytes, response.data))
+        return True
 
     def run_calls(self, ops: Any, timeout_ms: int) -> list[Any]:
         deadline_ms = monotonic_ms() + min(timeout_ms or 2_000, 2_000)

@@ -1,4 +1,4 @@
-"""The base of the endpoints, their message encoding and their drivers for asyncio and threads."""
+"""The base of the endpoints, and their drivers for asyncio and threads."""
 
 from __future__ import annotations
 
@@ -19,50 +19,18 @@ from pinfold.client.awaiting import await_shielded
 from pinfold.core.driver import Driver
 from pinfold.core.errors import PeerError, WorldError
 from pinfold.embed.advice import adapt_advice
+from pinfold.embed.messages import decode as decode
+from pinfold.embed.messages import decode_in_place, encode
 from pinfold.loops import POLL_MS_MAX
 from pinfold.loops.logs import LEVELS, Log
-from pinfold.transport.base import (
-    MIB,
-    BadBytes,
-    Counters,
-    Limits,
-    MisuseError,
-    Oversize,
-    RequestTooLarge,
-)
+from pinfold.transport.base import Counters, MisuseError
 
 DIRECTORY: Final = "directory"
 INBOX_MAX: Final = 65_536
-LIMITS: Final = Limits(head_bytes_max=256 * MIB, frame_bytes_max=256 * MIB, parcel_bytes=128 * MIB)
-"""With these limits, a payload of up to 128 MiB travels inside its envelope."""
 
 
 class EndpointStopped(WorldError):
     """The endpoint has stopped for good. Replace it with a new one."""
-
-
-def encode(message: Any, source: str, target: str) -> bytes:
-    """Encode a message with its payload, and a checksum that also covers `target`."""
-    # These need msgspec, without which this package must import for `LocalCache`.
-    from pinfold.backends.metadata.records import add_checksum
-    from pinfold.transport.codec import encode_message
-
-    with suppress(Oversize):
-        frame, *payload = encode_message(message, source, limits=LIMITS)
-        if not payload:
-            return add_checksum(target.encode(), bytes(frame))
-    raise RequestTooLarge("a message exceeds 128 MiB: use smaller blocks")
-
-
-def decode(data: bytes, target: str) -> tuple[str, Any]:
-    """Return the source and the message. Raises `PeerError` for damaged or misdirected bytes."""
-    from pinfold.backends.metadata.records import verify_checksum
-    from pinfold.transport.codec import decode_message
-
-    frame = verify_checksum(target.encode(), data)
-    if frame is None:
-        raise BadBytes(f"the message is damaged, or not for {target}")
-    return decode_message([frame], limits=LIMITS)
 
 
 class _Mailbox:
@@ -138,7 +106,7 @@ class Endpoint:
         if self._has_failed:
             raise EndpointStopped(self.stopped)
         try:
-            self._mailbox.inbox.append(decode(data, self.address))
+            self._mailbox.inbox.append(decode_in_place(data, self.address))
         except PeerError as error:
             self._log.warn_rate_limited(type(error).__name__, "dropped a message", why=error)
         self._mailbox.wake()

@@ -16,15 +16,17 @@ from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.backends.tiers.pool import BufferPool, PoolTier
 from pinfold.client.buffers import is_tensor
 from pinfold.core.answers import Pinned, PrefixPinned, Route
+from pinfold.core.commands import Spec
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryConfig
 from pinfold.core.driver import Outcome
-from pinfold.core.effects import Write
+from pinfold.core.effects import Instance, Write
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
+from pinfold.core.requests import Payload
 from pinfold.embed.endpoint import DIRECTORY, Endpoint, check_running
 from pinfold.embed.views import VIEW_OWNER, PoolGuards, PoolView
 from pinfold.loops.directory.loop import DirectoryLoop, Limits, ShardIdentity
@@ -125,6 +127,21 @@ class DirectoryEndpoint(Endpoint):
             raise WorldError("the store lost writes: empty it" if is_stale else "a commit failed")
 
 
+class _UncopiedPoolTier(PoolTier):
+    """Loads views of the pool, so that a read's only copy is its response.
+
+    The node frees slots only when their release has completed. That is after the flush that ends
+    their last read, in which the mailbox encodes the response (USE-1).
+    """
+
+    def load(
+        self, instance: Instance, spec: Spec, blocks: Sequence[int]
+    ) -> tuple[tuple[int, ...], Payload]:
+        stored = self._find_verified_instance(instance, spec, blocks)
+        views = tuple([self._view_block(instance, block, spec.sizes[block]) for block in blocks])
+        return self._verify_blocks(stored, blocks, views), views
+
+
 def _wrap_pool(pool: Any) -> Any:
     if not is_tensor(pool):
         return BufferPool(pool)
@@ -143,7 +160,7 @@ class NodeEndpoint(Endpoint):
 
     def __init__(self, name: str, pool: Any, *, clock_ms: Callable[[], int] = monotonic_ms) -> None:
         super().__init__(name, clock_ms)
-        tier = PoolTier(_wrap_pool(pool))
+        tier = _UncopiedPoolTier(_wrap_pool(pool))
         if tier.pool.size_bytes < SLOT_BYTES:
             raise ValueError(f"the pool must have at least {SLOT_BYTES} bytes")
         if name == DIRECTORY or not 0 < len(name.encode()) < 256:

@@ -53,6 +53,9 @@ _ADDED_FIELDS_OF_FORMAT_7: Final = {
 
 _encode_msgpack: Final = msgspec.msgpack.Encoder().encode
 _decode_msgpack: Final = msgspec.msgpack.Decoder().decode
+_split_fields: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_view_blobs: Final = msgspec.msgpack.Decoder(tuple[memoryview, ...]).decode
+_EMPTY_ARRAY: Final = msgspec.Raw(_encode_msgpack(()))
 
 
 class Dialect(Enum):
@@ -137,6 +140,50 @@ def decode_untyped(data: bytes | memoryview) -> Plain:
         return _decode_msgpack(data)
     except _DECODE_ERRORS as error:
         raise PlainError(str(error)) from None
+
+
+def insert_blobs(
+    data: bytes, position: int, blobs: Sequence[bytes | memoryview]
+) -> list[bytes | memoryview]:
+    """Fill the empty tuple that is field number `position` of an encoded object.
+
+    Return the new encoding in pieces, among which are `blobs` themselves.
+    """
+    start = len(data) - sum(map(len, _split_fields(data)[position:]))
+    pieces: list[bytes | memoryview] = [data[:start], _encode_array_header(len(blobs))]
+    for blob in blobs:
+        pieces += (_encode_blob_header(len(blob)), blob)
+    pieces.append(data[start + len(_EMPTY_ARRAY) :])
+    return pieces
+
+
+def extract_blobs(data: memoryview, position: int) -> tuple[bytes, tuple[memoryview, ...]]:
+    """Reverse `insert_blobs`. The blobs are views of `data`. Raise `PlainError` if invalid."""
+    try:
+        fields = _split_fields(data)
+        blobs = _view_blobs(fields[position])
+    except (*_DECODE_ERRORS, IndexError) as error:
+        raise PlainError(str(error)) from None
+    fields[position] = _EMPTY_ARRAY
+    return _encode_msgpack(fields), blobs
+
+
+def _encode_array_header(count: int) -> bytes:
+    """Return the start of MessagePack's fixarray, array 16 or array 32."""
+    if count < 2**4:
+        return bytes([0x90 + count])
+    if count < 2**16:
+        return b"\xdc" + count.to_bytes(2)
+    return b"\xdd" + count.to_bytes(4)
+
+
+def _encode_blob_header(size: int) -> bytes:
+    """Return the start of MessagePack's bin 8, bin 16 or bin 32."""
+    if size < 2**8:
+        return b"\xc4" + size.to_bytes(1)
+    if size < 2**16:
+        return b"\xc5" + size.to_bytes(2)
+    return b"\xc6" + size.to_bytes(4)
 
 
 def encode_local(value: object, *, as_json: bool = False) -> bytes:

@@ -22,8 +22,8 @@ from pinfold.embed import (
     NodeEndpoint,
     decode,
     encode,
+    messages,
 )
-from pinfold.embed import endpoint as endpoint_module
 from pinfold.transport.base import Limits
 from pinfold.transport.envelope import Hello
 from tests.support.embed_hosts import HookedStore, SteppedHost, make_key
@@ -105,7 +105,7 @@ def test_encoding_keeps_the_payload() -> None:
 
 
 def test_oversized_block_fails_only_its_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoint_module, "LIMITS", Limits())  # 64 KiB inside an envelope
+    monkeypatch.setattr(messages, "LIMITS", Limits())  # 64 KiB inside an envelope
     host = SteppedHost()
     with pytest.raises(CallFailed, match=r"TooLarge.*smaller blocks"):
         host.put(KEY, BLOCKS)

@@ -63,6 +63,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "vllm": {"pinfold"},
     "cryptography": {"transport"},
     "xxhash": {"backends"},
+    "zlib_ng": {"backends"},
     "zmq": {"transport"},
     "zstandard": {"backends"},
 }
@@ -88,6 +89,7 @@ MULTI_MODULE_LIBRARIES = {
 # Distributions whose import name differs from their name.
 IMPORT_NAMES = {
     "pyzmq": "zmq",
+    "zlib-ng": "zlib_ng",
     "prometheus-client": "prometheus_client",
     "opentelemetry-api": "opentelemetry",
 }

@@ -342,8 +342,7 @@ class ClientLoop(CallSubmitter):
                 CLIENT_MESSAGE_TYPES if source in self.config.directories else NODE_RESPONSE_TYPES
             ):
                 event = message if self.tracer is None else strip_trace(message)
-                streams = self._streams if type(event) is Blocks else None
-                if streams is None or streams.accept_message(source, event):
+                if type(event) is not Blocks or self._accept_blocks(source, event):
                     driver.handle(event, clock_ms())
         for unreachable in self._wire.unreachable():
             driver.handle(unreachable, clock_ms())
@@ -378,6 +377,10 @@ class ClientLoop(CallSubmitter):
             return None
         self._report_local_reads()  # report the final reads too
         return 0
+
+    def _accept_blocks(self, source: Peer, response: Blocks) -> bool:
+        """Put a response's data where its call needs it. Return False if it counts as lost."""
+        return self._streams is None or self._streams.accept_message(source, response)
 
     def _flush(self) -> None:
         """Send the state machine's outputs, once the transfers that it has given up are stopped."""
