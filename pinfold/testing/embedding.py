@@ -12,8 +12,9 @@ from typing import Any, Final
 from attrs import define, field
 
 from pinfold.core.commands import Ref
+from pinfold.core.directory.handlers.creation import BLOCK_BYTES_MAX
 from pinfold.core.errors import InvariantViolation, WorldError
-from pinfold.core.ids import group_id
+from pinfold.core.ids import SLOT_BYTES, group_id
 from pinfold.embed import CallFailed, ClientEndpoint, Key, Layout
 from pinfold.system.clock import monotonic
 from pinfold.testing.commit_faults import PROBE_REQUEST, ROWS_BEFORE_FAILURE
@@ -117,6 +118,7 @@ class EmbeddingSuite:
         with _checking("before any fault", 1):
             await self._check_delivery(client)
             await self._check_pools(client)
+            await self._check_large_messages(client)
         with _checking("while w1 was down", 2):
             await self._check_send(client, fault)
         with _checking("after a restart of w1", 4):
@@ -171,6 +173,24 @@ class EmbeddingSuite:
 
         await self._retry(store_and_read)
         await self._retry(self._read, client, *keys)
+
+    async def _check_large_messages(self, client: ClientEndpoint) -> None:
+        """Send a block of half a pool to a node, on to the other node, and back to the client."""
+        status = await self._retry(client.status)
+        pool_bytes = min(line.capacity for line in status.nodes) * SLOT_BYTES
+        block = shake_128(b"large").digest(min(pool_bytes // 2, BLOCK_BYTES_MAX))
+        key = Key("suite", "model", "1", Layout(), "large", 1)
+
+        async def send_around() -> None:
+            await client.put_cache(key, [block], node="w1")
+            (moved,) = await client.bring_chain([key], "w2", move=True)
+            if isinstance(moved, CallFailed):
+                raise moved
+            await client.get_cache(key)  # which verifies the block
+
+        with _checking(f"with messages of over {len(block):,} bytes", 1):
+            await self._retry(send_around)
+        await self._retry(client.evict_cache, key)
 
     async def _check_send(self, client: ClientEndpoint, fault: CommitFault) -> None:
         """Require that a client and the directory go on after they have sent to a dead node."""

@@ -173,6 +173,20 @@ class TruncatingHost(AsyncHost):
         super().send(address, data[:65_536])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("receiver", ["w1", "w2", "client"])
+def test_suite_fails_host_that_drops_messages_above_4_mib(receiver):
+    class LimitedHost(AsyncHost):
+        def send(self, address, data):
+            if len(data) <= 4 << 20 or not address.startswith(receiver):
+                super().send(address, data)
+
+    host = LimitedHost()
+    host.connect = partial(host.connect, timeout_ms=3_000)
+    with pytest.raises(AssertionError, match=r"(?s)over 8,388,608 bytes.*Check duty 1:"):
+        run_suite(host, timeout_ms=5_000)
+
+
 class WaitingHost(AsyncHost):
     """Its `send` waits until the peer runs."""
 
