@@ -13,7 +13,7 @@ These run only if named:
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
-page_cost       the CPU time per page of an embedded cache
+page_cost       the CPU time per page of an embedded cache, against a LocalCache
 cells           directory CPU of two cells against one
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
