@@ -250,3 +250,53 @@ def test_example_explains_a_transport_that_never_reconnects(tmp_path):
     assert "waited 30000 ms for the prompt to move to w2" in output
     assert "killed directory" in output
     assert "w1 cannot send to directory" in output
+
+
+def list_events(cluster):
+    timeline = cluster.format_report().partition("End of the log")[0]
+    return [line.split(maxsplit=1)[1] for line in timeline.splitlines()[1:]]
+
+
+@pytest.mark.parametrize("code", [0, 3])
+def test_heal_restarts_a_process_that_a_fault_has_ended(code):
+    write = "os.write(file := os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT), b'x'); os.close(file)"
+    program = WRITER.format(write).replace('print("failed")', f"sys.exit({code})")
+    with make_cluster() as cluster:
+        app = cluster.spawn("app", [sys.executable, "-c", program, cluster.data / "app" / "file"])
+        cluster.wait_until(app.read_log_tail, 120_000)
+        cluster.fill_disk("app")
+        wait_until(lambda: not app.alive)
+        cluster.heal()
+        assert app.alive
+    assert list_events(cluster) == [
+        "started app",
+        "began full disk: app",
+        f"app exited with {code}",
+        "ended full disk: app",
+        "started app",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("code", "is_server", "starts"), [(0, False, 1), (1, False, 2), (0, True, 2)]
+)
+def test_heal_leaves_only_a_finished_job_down(code, is_server, starts):
+    with make_cluster() as cluster:
+        if is_server:
+            cluster.address("app", port=find_free_port())
+        app = cluster.spawn("app", ["sh", "-c", f"exit {code}"])
+        wait_until(lambda: not app.alive)
+        assert list_events(cluster) == ["started app", f"app exited with {code}"]
+        cluster.heal()
+        assert list_events(cluster).count("started app") == starts
+
+
+@pytest.mark.slow
+def test_heal_restarts_servers_of_pinfold_that_have_crashed():
+    with ChaosCluster(ClusterOptions(nodes=("n1",), stores=(), start_ms=120_000)) as cluster:
+        for name in ("directory", "n1"):
+            cluster.member(name).process.kill()
+        wait_until(lambda: len(cluster.ended()) == 2)
+        cluster.heal()
+        assert {"directory exited with -9", "n1 exited with -9"} <= set(list_events(cluster))
+        assert [line.ready for line in cluster.status().nodes] == [True]

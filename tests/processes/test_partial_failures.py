@@ -29,6 +29,7 @@ def running_cluster():
 
 @pytest.fixture(name="cluster")
 def cluster_fixture(running_cluster):
+    assert not running_cluster.ended()
     running_cluster.heal()
     wait_until(lambda: not any(line.symptoms for line in running_cluster.status().nodes))
     return running_cluster

@@ -114,6 +114,8 @@ class ChaosCluster(LocalCluster):
         self._addresses: set[Route] = set()
         """The routes that `address` has opened."""
         self._stopped: set[str] = set()
+        self._deprived: set[str] = set()
+        """The processes that were denied a disk or a resource since the last `heal`."""
         self._disk_checks: dict[object, Callable[[], None]] = {}
         """For each active fault of a spawned process's disk, the check that it has reached it."""
 
@@ -231,6 +233,7 @@ class ChaosCluster(LocalCluster):
         if not member.alive:
             raise ClusterError(f"{name} is not running")
         restore = bool if resource == "threads" else lower_limit(member.pid, resource)
+        self._deprived.add(name)
         return self._inject_rules(
             f"no more {resource} for {name}", [Rule(resource, name, ANY)], restore
         )
@@ -238,7 +241,8 @@ class ChaosCluster(LocalCluster):
     def heal(self) -> None:
         """End all faults and wait until all nodes are ready.
 
-        Paused processes are resumed, and killed ones are restarted.
+        Paused processes are resumed. Those that were stopped or have exited are restarted, except
+        a spawned program that has finished its work.
         """
         heal_fault: Any
         with ExitStack() as faults:  # heals all of them, even if one raises
@@ -249,8 +253,9 @@ class ChaosCluster(LocalCluster):
             if member.alive and member.paused:
                 self.resume(member.name)
         for member in members:
-            if member.process is None:
+            if not (member.alive or self._has_finished(member)):
                 self.restart(member.name)
+        self._deprived.clear()
         self.wait_ready(self.nodes)
 
     def connect(
@@ -344,6 +349,7 @@ class ChaosCluster(LocalCluster):
                 )
                 self._timeline.add(message)
                 raise TimeoutError(message)
+            self._timeline.add_exits()
             time.sleep(5 * POLL_S)
 
     def wait_ready(self, names: Iterable[str] = (), timeout_ms: int = 0) -> None:
@@ -368,6 +374,7 @@ class ChaosCluster(LocalCluster):
 
     def stop(self) -> None:
         """End all faults, close the connections and stop all processes."""
+        self._timeline.stop_watching()
         agent, self._agent = self._agent, None
         bypassing: list[int] = []
         try:
@@ -409,6 +416,11 @@ class ChaosCluster(LocalCluster):
             raise ClusterError("a cluster without nodes has no pinfold directory to ask")
         return self.endpoint
 
+    def _has_finished(self, member: ClusterProcess) -> bool:
+        """Return whether a program has ended as a job does, which must not run twice."""
+        is_server = member.name in self._ports
+        return member.exit_code == 0 and not is_server and member.name not in self._deprived
+
     def _note_stop(self, name: str, verb: str) -> None:
         self._timeline.add(f"{verb} {name}")
         self._stopped.add(name)
@@ -428,6 +440,7 @@ class ChaosCluster(LocalCluster):
 
     def _spawn(self, member: ClusterProcess) -> None:
         self._timeline.add(f"started {member.name}")
+        self._timeline.watch(member)
         if member.name in self._members:
             member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.find_free_port()}"
         if member.endpoint:
@@ -529,6 +542,8 @@ class ChaosCluster(LocalCluster):
             agent_folder = self._folder / "agents" / name
             check = partial(check_disk_was_reached, name, self.data / name, agent_folder)
             self._disk_checks[fault._heal] = check
+            if kind in ("full", "protect") and self._spawned[name].alive:
+                self._deprived.add(name)
         return fault
 
     def _require_storage_agent(self, name: str) -> None:

@@ -19,13 +19,33 @@ class Timeline:
 
     def __init__(self) -> None:
         self._lines: list[str] = []
+        self._watched: dict[str, ClusterProcess] = {}
+
+    def watch(self, process: ClusterProcess) -> None:
+        """Add the exit of this running process, once it is noticed."""
+        self._watched[process.name] = process
+
+    def stop_watching(self) -> None:
+        self.add_exits()
+        self._watched.clear()
+
+    def add_exits(self) -> None:
+        for name, process in list(self._watched.items()):
+            if process.exit_code is not None:  # one that the test has stopped has no code
+                del self._watched[name]
+                self._add_line(f"{name} exited with {process.exit_code}")
 
     def add(self, event: str) -> None:
+        self.add_exits()  # they happened before this event
+        self._add_line(event)
+
+    def _add_line(self, event: str) -> None:
         now = wall_time()
         clock = time.strftime("%H:%M:%S", time.gmtime(now))
         self._lines.append(f"{clock}.{int(now * 1_000) % 1_000:03d}  {event}")
 
     def format_report(self, processes: Iterable[ClusterProcess]) -> str:
+        self.add_exits()
         lines = ["Timeline (UTC):", *_indent(self._lines)]
         for process in processes:
             lines.append(f"End of the log of {process.name} ({_describe_state(process)}):")

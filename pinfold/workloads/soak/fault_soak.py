@@ -315,6 +315,8 @@ class FaultSoak(SoakRun):
             service = evolve(service, slowdown={})
         for problem in service.list_missed_service_targets(faulty if scenario.detectable else ""):
             self._record_violation(f"{fault.name}: {problem}")
+        for member in cluster.ended():  # `heal` would hide the crash
+            self._record_violation(f"{fault.name}: {member.name} exited with {member.exit_code}")
         healed = monotonic()
         cluster.heal()
         while any(line.symptoms for line in cluster.status().nodes):

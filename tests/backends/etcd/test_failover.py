@@ -172,6 +172,7 @@ def test_ha_cluster_survives_each_kind_of_failure():
             before = log.read_text().count("standing by")
             cluster.kill("etcd1")
             wait_until(lambda: log.read_text().count("standing by") > before, wait_s=60)
+            assert not cluster.ended()
             cluster.heal()
             workload.await_next_put()
         assert {name: count for name, count in workload.count_violations().items() if count} == {}
