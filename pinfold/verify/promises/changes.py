@@ -172,12 +172,49 @@ def check_absent_copy_gets_its_time(step: Step) -> None:
 
 
 @on_change()
+def check_former_owner_retires(step: Step) -> None:
+    """MOVE-2: an owner that is replaced retires, unless it is lost or a repair demotes it."""
+    for old, new in step.updates:
+        owner = find_owner(old.copies)
+        successor = find_owner(new.copies)
+        if owner is None or successor is None or successor.id == owner.id:
+            continue
+        source = _find_former_owner(old, new)
+        is_move = _commits_move(step, old, new)
+        if source is None:
+            require(not is_move, "MOVE-2", "a move forgets its source {}", owner.id)
+        elif source.role is not RETIRING:
+            is_repair = not is_move and old.group.wanted_copies > 1 and source.role is REPLICA
+            require(is_repair, "MOVE-2", "the former owner is {}, not RETIRING", source.role.name)
+
+
+@on_change()
+def check_commit_leaves_other_copies(step: Step) -> None:
+    """MOVE-1: a move's commit changes only its source and its target."""
+    for old, new in step.updates:
+        if _commits_move(step, old, new):
+            ends = {copy.id for copy in old.copies + new.copies if copy.role is AUTHORITATIVE}
+            for copy in old.copies:
+                is_kept = copy.id in ends or copy in new.copies
+                require(is_kept, "MOVE-1", "a commit changes the unrelated {}", copy.id)
+
+
+def _commits_move(step: Step, old: GroupRecord, new: GroupRecord) -> bool:
+    """A `Move` to a location that already has a copy commits at once, without a target."""
+    owner = find_owner(new.copies)
+    if owner is None or old.group.state is WRITING or _has_same_owner(old, new):
+        return False
+    return owner.id == old.group.target or type(step.event) is commands.Move
+
+
+@on_change()
 def check_source_gets_grace_period(step: Step) -> None:
     """MOVE-2: a former owner stays for `grace`, or less if it was spilled or its bytes replaced."""
     grace_ms = step.config.grace_ms
     for old, new in step.updates:
-        source = _find_retired_owner(old, new)
-        if source is None or new.group.reason:
+        source = _find_former_owner(old, new)
+        # `check_former_owner_retires` decides whether it may have another role.
+        if source is None or source.role is not RETIRING or source.absent or new.group.reason:
             continue
         left_ms = source.due - step.now
         if old.group.manifest != new.group.manifest:
@@ -188,22 +225,67 @@ def check_source_gets_grace_period(step: Step) -> None:
             require(left_ms == grace_ms, "MOVE-2", "{} gets the wrong grace period", source.id)
 
 
-def _find_retired_owner(old: GroupRecord, new: GroupRecord) -> Copy | None:
-    for copy in new.copies:
-        if copy.role is RETIRING and not copy.absent:
-            owner = find_owner(old.copies)
-            if owner and owner.id == copy.id:
-                return copy
-    return None
+def _find_former_owner(old: GroupRecord, new: GroupRecord) -> Copy | None:
+    """Return the copy that owned `old`, as `new` records it."""
+    owner = find_owner(old.copies)
+    return next((copy for copy in new.copies if owner and copy.id == owner.id), None)
+
+
+@on_change(commands.DropReplica)
+def check_dropped_replica_gets_grace_period(step: Step) -> None:
+    """MOVE-2: a replica that a caller drops retires for `grace`."""
+    due = step.now + step.config.grace_ms
+    for _, old, new in step.copy_changes:
+        if old and old.id == step.event.copy and is_readable(old):
+            has_grace = new.role is RETIRING and new.due == due
+            require(has_grace, "MOVE-2", "the dropped {} gets no grace period", new.id)
 
 
 @on_change()
 def check_source_outlasts_grace_period(step: Step) -> None:
-    """MOVE-2: a retiring copy of a live group is freed only after its grace period."""
+    """MOVE-2: a live group's finished copy is freed only after a grace period, which is fixed."""
     for group, old, new in step.copy_changes:
-        is_freed = new.role is FREEING and not new.absent
-        if is_freed and old and old.role is RETIRING and not group.reason:
-            require(old.due <= step.now, "MOVE-2", "{} is freed within its grace period", new.id)
+        if old is None or old.role in (INCOMING, FREEING) or group.reason or new.absent:
+            continue
+        if new.role is FREEING:
+            is_over = old.role is RETIRING and old.due <= step.now
+            require(is_over, "MOVE-2", "{} is freed within its grace period", new.id)
+        elif old.role is new.role is RETIRING and not old.absent:
+            require(new.due == old.due, "MOVE-2", "the grace period of {} changes", new.id)
+
+
+@on_change()
+def check_unfinished_copy_never_retires(step: Step) -> None:
+    """COPY-1: a live group's abandoned copy is freed, because a retiring one can be promoted."""
+    for group, old, new in step.copy_changes:
+        if old and old.role is INCOMING and is_live(group):
+            require(new.role is not RETIRING, "COPY-1", "the unfinished {} retires", new.id)
+
+
+@on_change()
+def check_content_changes_only_with_new_copy(step: Step) -> None:
+    """COPY-1: only a write or an adoption replaces a group's content, which other rules excuse."""
+    for old, new in step.updates:
+        has_new_copy = {copy.id for copy in new.copies} - {copy.id for copy in old.copies}
+        is_transfer = new.group.state is not WRITING and _has_same_owner(old, new)
+        if has_new_copy and not is_transfer:
+            continue
+        fixed = ("created",) if old.group.state is WRITING else ("created", "manifest")
+        changed = list_differing_fields(old.group, new.group, fixed)
+        require(not changed, "COPY-1", "a group changes its {} without a write", changed)
+
+
+def _has_same_owner(old: GroupRecord, new: GroupRecord) -> bool:
+    return find_owner(old.copies) == find_owner(new.copies)
+
+
+@on_change()
+def check_only_dead_nodes_copy_becomes_absent(step: Step) -> None:
+    """COPY-2: a copy becomes absent, which other rules excuse, only when its node has failed."""
+    for _, old, new in step.copy_changes:
+        if old and new.absent and not old.absent:
+            node = step.after.nodes.get(new.node)
+            require(node and not node.alive, "COPY-2", "{} is absent from a live node", new.id)
 
 
 @on_change()
