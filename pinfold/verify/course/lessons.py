@@ -13,11 +13,12 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 from attrs import define, field
 
@@ -28,17 +29,16 @@ from pinfold.verify.checker.search import CheckOutcome, Explorable, explore
 from pinfold.verify.checker.state_view import format_step_summary
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, parse_world
-from pinfold.verify.course.batched_shelf import BatchedShelfWorld
+from pinfold.verify.course import batched_shelf
 from pinfold.verify.course.diagrams import format_steps_as_sequence
 from pinfold.verify.course.toy_machine import ShelfWorld
-from pinfold.verify.machines import check_module
+from pinfold.verify.machines import MachineResult, check_machine, check_module
 
 TRANSITIONS_FILE: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
 """The name of the toy world of lessons 1 and 6, which `toy_machine.py` defines in Python."""
 
 BATCHED_SHELF: Final = "batched_shelf"
-SHELVES: Final = {SHELF: ShelfWorld, BATCHED_SHELF: BatchedShelfWorld}
 CLIENTS: Final = ("a", "b")
 """The clients of the shelf and of the lock."""
 LOCK: Final = "pinfold.verify.course.lease_lock:machine"
@@ -47,6 +47,10 @@ READER: Final = "moved_while_read"
 TWO_HOLDERS: Final = "two_holders"
 RETURNING: Final = "node_returns"
 REPLICATED: Final = "replica_beside_move"
+MOVED_TWICE: Final = "moved_to_its_replica"
+EXPIRING: Final = "moved_from_expired_node"
+HELD_COPIES: Final = "held_with_several_copies"
+HELD_ABSENT: Final = "held_on_expired_node"
 OWN: Final = {
     READER: """
 about = "A group moves from a node to a shared store while a client reads it."
@@ -78,6 +82,60 @@ dram = 1
 [groups.g]
 [clients]
 a = ["pin g", "guard g", "unpin g", "evict g", "let g"]
+[faults]
+lapse = 1
+""",
+    MOVED_TWICE: """
+about = "A pinned group moves to a shared store, and from there to the node of its replica."
+setup = ["create g at n1", "write g", "unpin g", "replicate g to n2"]
+[nodes.n1]
+dram = 1
+[nodes.n2]
+dram = 1
+[stores]
+s1 = 1
+[groups.g]
+[clients]
+a = ["pin g", "move g to s1 pinned | move g to n2 pinned", "move g to n2 pinned"]
+""",
+    EXPIRING: """
+about = "A group moves and is evicted, and a node's lease expires."
+setup = ["create g at n1", "write g", "unpin g"]
+[nodes.n1]
+dram = 1
+[nodes.n2]
+dram = 1
+[groups.g]
+[clients]
+a = ["move g to n2", "evict g"]
+[faults]
+lapse = 1
+""",
+    HELD_COPIES: """
+about = "A held group gets a second copy, and is evicted at once or after its hold."
+setup = ["create g at n1", "write g", "unpin g"]
+[nodes.n1]
+dram = 1
+[nodes.n2]
+dram = 1
+[groups.g]
+[clients]
+a = [
+    "pin g | ref g",
+    "replicate g to n2 | move g to n2 pinned | evict g wait",
+    "evict g",
+    "unpin g",
+    "unref g",
+]
+""",
+    HELD_ABSENT: """
+about = "A referenced group is evicted, and its node's lease expires."
+setup = ["create g at n1", "write g", "unpin g"]
+[nodes.n1]
+dram = 1
+[groups.g]
+[clients]
+a = ["ref g", "evict g"]
 [faults]
 lapse = 1
 """,
@@ -161,7 +219,7 @@ LESSONS: Final = (
         ("lost_messages",),
         "After the commit, the old owner needs a role in which it serves only the readers that "
         "it already has.",
-        (READER, REPLICATED),
+        (READER, MOVED_TWICE, REPLICATED, EXPIRING),
     ),
     Lesson(
         "1_machine",
@@ -182,6 +240,7 @@ LESSONS: Final = (
         "reason=facts.reason), copy\n",
         ("lapse_forgotten",),
         "`facts.others` counts the copies that still exist.",
+        (HELD_COPIES, EXPIRING),
     ),
     Lesson(
         "3_holds",
@@ -190,7 +249,7 @@ LESSONS: Final = (
         *_make_edit_that_disables_precondition("unpinned", "facts.readable_pins == 0"),
         ("held_group",),
         "`facts` counts the pins on the group's readable copies.",
-        (TWO_HOLDERS,),
+        (TWO_HOLDERS, HELD_COPIES),
     ),
     Lesson(
         "4_moves",
@@ -201,7 +260,7 @@ LESSONS: Final = (
         ),
         (READER,),
         "One role keeps a copy until its pins have ended and `facts.grace_due` has passed.",
-        (REPLICATED,),
+        (MOVED_TWICE, REPLICATED, EXPIRING),
     ),
     Lesson(
         "5_late",
@@ -231,7 +290,7 @@ LESSONS: Final = (
         *_make_edit_that_disables_precondition("unreferenced", "facts.refs == 0"),
         ("held_group", "lost_messages"),
         "`facts` counts the group's refs.",
-        (TWO_HOLDERS,),
+        (TWO_HOLDERS, HELD_COPIES, HELD_ABSENT),
     ),
     Lesson(
         "8_lock",
@@ -274,10 +333,12 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     if name == LOCK:
-        return _check_lock()
+        return _run_machine_check(name, "lock", _check_lock)
+    if name == BATCHED_SHELF:
+        return _run_machine_check(name, SHELF, _check_batches)
     world: Explorable
-    if name in SHELVES:
-        world = SHELVES[name]()
+    if name == SHELF:
+        world = ShelfWorld()
         format_step = ShelfWorld().told
         cluster_world = None
     else:
@@ -304,18 +365,39 @@ def model_check_lesson_world(name: str) -> LessonResult:
     )
 
 
-def _check_lock() -> LessonResult:
-    started = perf_counter()
+def current_holder_can_write(lock: Any) -> bool:
+    """Refusing writes is always safe, so a repair must also accept those of a valid lease."""
+    holders = [client for client, token in lock.tokens.items() if token == lock.issued]
+    return lock.state != "held" or all(map(lock.can_write, holders))
+
+
+def _check_lock() -> MachineResult:
     found = check_module(LOCK)
+    if not found or found.unfired:
+        return found
+    from pinfold.verify.course import lease_lock  # `check_module` explains a failed import
+
+    return check_machine(lease_lock.machine, invariants=[current_holder_can_write])
+
+
+def _check_batches() -> MachineResult:
+    return check_machine(batched_shelf.initial, batched_shelf.successors, batched_shelf.invariants)
+
+
+def _run_machine_check(world: str, server: str, check: Callable[[], MachineResult]) -> LessonResult:
+    started = perf_counter()
+    found = check()
     outcome = found.outcome
     what = found.what
     if found.unfired:  # a storage that refuses a client's writes is safe, but useless
         outcome = CheckOutcome.LIVENESS.name
         what = f"these steps are never possible: {', '.join(found.unfired)}"
     invariant = what.partition(":")[0] if found.steps else ""
-    diagram = format_steps_as_sequence(found.steps, CLIENTS, "lock", what) if found.steps else []
+    diagram = format_steps_as_sequence(found.steps, CLIENTS, server, what) if found.steps else []
     seconds = round(perf_counter() - started, 3)
-    return LessonResult(LOCK, outcome, invariant, what, found.steps, found.states, seconds, diagram)
+    return LessonResult(
+        world, outcome, invariant, what, found.steps, found.states, seconds, diagram
+    )
 
 
 def check_lesson_code(lesson: Lesson, status: str) -> list[LessonResult]:

@@ -163,13 +163,15 @@ class ShelfWorld:
         return evolve(state, record=record, done=tuple(done))
 
     def check(self, state: ShelfState) -> None:
-        """Check that a client whose `write` was accepted remains the writer until its `end`."""
+        """Check that an accepted writer keeps the shelf until its `end`, which alone fills it."""
         for client, done in zip(self.clients, state.done, strict=True):
             if done == 1 and state.record != Record(Place.WRITING, client):
                 actual = f"{state.record.place.name} {state.record.writer}".strip()
                 raise InvariantViolation(
                     "COPY-1", f"{client} is still writing, but the shelf is {actual}"
                 )
+        if state.record.place is Place.FULL and SCRIPT.index("clear") not in state.done:
+            raise InvariantViolation("COPY-1", "the shelf is FULL, but no client has filled it")
 
     def why_not_quiescent(self, state: ShelfState) -> str:
         return "the shelf waits for a writer" if state.record.place is Place.WRITING else ""
