@@ -17,6 +17,14 @@ MESSAGES_API: Final = "Messages API"
 RESPONSES_API: Final = "Responses API"
 
 _TEXT_PARTS: Final = ("text", "input_text", "output_text", "reasoning_text", "summary_text")
+_REPLY_FIELDS: Final = (
+    "content",
+    "tool_calls",
+    "function_call",
+    "reasoning",
+    "reasoning_content",
+    "refusal",
+)
 _TOOL_CHANGES: Final = ("tool_addition", "tool_removal")
 _UNRENDERED_BLOCKS: Final = ("redacted_thinking", "tool_reference", *_TOOL_CHANGES)
 _MESSAGES_BLOCKS: Final = ("tool_use", "tool_result", "thinking", *_UNRENDERED_BLOCKS)
@@ -105,10 +113,27 @@ def _normalize_message(message: Any, name: str) -> Row:
         raise BadRecord(f"{name} must be an object with a role")
     if message.get("images") or message.get("audio"):
         raise BadRecord(f"{name} has images or audio, but only text can be counted")
+    if isinstance(further := message.get("additional_kwargs"), dict):  # as Langfuse records them
+        message = further | message
+    _check_has_content(message, name)
     for call in _select_objects(message.get("tool_calls")):
         if isinstance(function := call.get("function"), dict) and "arguments" in function:
             function["arguments"] = _parse_arguments(function["arguments"])
-    return message | {"content": _join_text(message.get("content") or "", f"{name}.content")}
+    return {**message, "content": _join_text(message.get("content") or "", f"{name}.content")}
+
+
+def _check_has_content(message: Row, name: str) -> None:
+    """Refuse a message whose text is elsewhere or left out, which would count as empty."""
+    if message.get("content"):
+        return
+    if message.get("parts"):
+        raise BadRecord(f"{name} has parts, an unknown format: put its text in content")
+    if message["role"] in ("assistant", "tool"):
+        is_whole = len(message) == 1 or not message.keys().isdisjoint(_REPLY_FIELDS)
+    else:
+        is_whole = message.get("content") is not None
+    if not is_whole:
+        raise BadRecord(f"{name} has no content: its text was left out, or is in an unknown field")
 
 
 def _parse_arguments(arguments: Any) -> Any:

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from pinfold.workloads.traces.chats import detect_chat_api
 from pinfold.workloads.traces.files import ONLY_LENGTHS, WORD, BadRecord
 from pinfold.workloads.traces.files import Row as Row
-from pinfold.workloads.traces.gateways import find_stated_tokens, is_model_call, unwrap_request
+from pinfold.workloads.traces.gateways import (
+    check_form_is_known,
+    detect_gateway,
+    find_stated_tokens,
+    is_model_call,
+    list_missing_fields,
+    unwrap_request,
+)
+from pinfold.workloads.traces.omissions import check_prompt_is_whole
 
 HASHES: Final = "block hashes"
 SHAREGPT: Final = "ShareGPT conversations"
@@ -95,6 +104,7 @@ class Requests(NamedTuple):
     rows: list[Row]
     stated_tokens: int = 0
     """The prompt tokens that the record states for all rows together, or 0."""
+    missing_fields: Sequence[str] = ()
 
 
 def convert_record(record: Row, position: int) -> Requests:
@@ -121,18 +131,21 @@ def _convert_request(record: Row, position: int) -> Requests:
         # With input_length, the stated number is the count.
         return Requests(HASHES, [row], 0 if row.get("input_length") else stated_tokens)
     has_prompt = "messages" in row or "prompt" in row
-    if not is_model_call(row, has_prompt=has_prompt):
+    gateway = detect_gateway(record)
+    if not is_model_call(row, gateway, has_prompt=has_prompt):
         return Requests("", [])
-    if not has_prompt:
+    check_form_is_known(record)
+    if not has_prompt and gateway is None:
         for name in _CONVERSATION_FIELDS:
             if isinstance(row.get(name), list):
                 return Requests(SHAREGPT, _split_conversation(row, name, position))
         raise BadRecord(_explain_missing_prompt(record))
     _check_fields(row, _ORDER_FIELDS | _PROMPT_FIELDS)
+    check_prompt_is_whole(row, gateway, stated_tokens)
     rows = _split_batch(row)
     has_token_ids = isinstance(rows[0].get("prompt"), list) or "prompt_token_ids" in row
     trace_format = detect_chat_api(rows[0]) or ("token IDs" if has_token_ids else "prompt text")
-    return Requests(trace_format, rows, stated_tokens)
+    return Requests(trace_format, rows, stated_tokens, list_missing_fields(row, gateway))
 
 
 def find_session_id(row: Row) -> tuple[str, str]:

@@ -6,12 +6,55 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum
 from typing import Any, Final
 
-from pinfold.workloads.traces.files import Row
+from pinfold.workloads.traces.files import BadRecord, Row
+
+
+class Gateway(Enum):
+    LITELLM = "LiteLLM"
+    LANGFUSE = "Langfuse"
+
+
+_MODEL_FIELDS: Final = (
+    "provided_model_name",
+    "providedModelName",
+    "model",
+    "model_id",
+    "modelId",
+    "internalModelId",
+)
+"""A gateway's name for the model that answered, or else its ID. Langfuse's differ by export."""
+_LANGFUSE_TRACE_FIELDS: Final = frozenset({"bookmarked", "htmlPath"})
+_OBSERVATION_FIELDS: Final = frozenset(
+    {"parentObservationId", "parent_observation_id", "providedModelName", "provided_model_name"}
+)
+_REQUEST_TEXT_FIELDS: Final = (
+    "messages",
+    "prompt",
+    "input",
+    "system",
+    "system_prompt",
+    "instructions",
+    "tools",
+    "functions",
+    "documents",
+    "response_format",
+    "text",
+    "stop",
+    "metadata",
+    "extra_body",
+    "extra_headers",
+)
+"""The fields of the known APIs that can have sentences."""
+_PROVIDER: Final = re.compile(r"[a-z-]{2,20}(\.[a-z-]{2,20})+")
+"""Langfuse's model parameter `system` can be a name such as openai.chat, which is no prompt."""
+_SENTENCE: Final = re.compile(r"\w \w+ \w|[^\x00-\x7f]{8}")
 
 _ENVELOPES: Final = (
     "model_parameters",
+    "modelParameters",
     "proxy_server_request",
     "request",
     "request_body",
@@ -33,7 +76,8 @@ _OTHER_PATH: Final = re.compile(
 )
 _OTHER_CALL: Final = re.compile(
     r"embed|rerank|moderation|image|video|speech|transcription|ocr|search|vector_store|mcp|tool"
-    r"|count_tokens|file|batch|get_|delete_|list_"
+    r"|count_tokens|file|batch|get_|delete_|list_|cancel_|fine_tuning|container|sandbox|skill"
+    r"|assistant|create_thread|add_message|client_secret|ingest|run_code"
 )
 """Matches LiteLLM's `call_type` of calls that generate no text."""
 _OTHER_OBSERVATIONS: Final = (
@@ -61,7 +105,7 @@ _USAGE_HOLDERS: Final = (
     "body_raw",
 )
 _STREAMED_USAGE: Final = re.compile(r'"usage":\s*(?=\{)')
-_TOTAL_FIELDS: Final = ("prompt_tokens", "promptTokens", "input_length")
+_TOTAL_FIELDS: Final = ("prompt_tokens", "promptTokens", "inputUsage", "input_length")
 _PARTIAL_FIELDS: Final = (
     "input_tokens",
     "input",
@@ -74,12 +118,21 @@ _PARTIAL_FIELDS: Final = (
 """The Messages API and Langfuse count cached tokens apart from the rest of the prompt."""
 
 
+def detect_gateway(record: Row) -> Gateway | None:
+    if str(record.get("type")).strip().upper() == "GENERATION":
+        return Gateway.LANGFUSE
+    if "call_type" in record or "proxy_server_request" in record:
+        return Gateway.LITELLM
+    return None
+
+
 def unwrap_request(record: Row) -> Row:
     """Return a record with the fields of its request at the top level, and without nulls."""
+    gateway = detect_gateway(record)
     row = {name: value for name, value in record.items() if value is not None}
-    if row.get("type") == "GENERATION" and "input" in row:
-        row["input"] = _decode_json(row["input"])
-        if isinstance(row["input"], list) and not _has_responses_items(row["input"]):
+    if gateway is Gateway.LANGFUSE and "input" in row:
+        row["input"] = _decode_input(row["input"])
+        if isinstance(row["input"], list):
             row["messages"] = row.pop("input")
     for name in _ENVELOPES:
         inner = row.get(name) if name in _TEXT_ENVELOPES else _decode_json(row.get(name))
@@ -90,12 +143,80 @@ def unwrap_request(record: Row) -> Row:
         row["messages"] = _decode_json(row["messages"])
         if row["messages"] == {}:  # LiteLLM's value for a column that it did not fill
             del row["messages"]
+    if gateway is not None:
+        _restore_request(row)
+        # The request may name an alias that stands for several models.
+        if models := [record[name] for name in _MODEL_FIELDS if record.get(name)]:
+            row["model"] = models[0]
     # The input of a tool or a chain can have any field.
-    return row | {name: record[name] for name in ("type", "run_type") if record.get(name)}
+    return row | {name: record[name] for name in ("type", "run_type", "level") if record.get(name)}
 
 
-def _has_responses_items(items: list[Any]) -> bool:
-    return any(isinstance(item, dict) and "role" not in item for item in items)
+def _decode_input(value: Any) -> Any:
+    """Decode Langfuse's input, which both its SDK and its export may have encoded."""
+    if isinstance(value, str) and (value.startswith('"') or value == "null"):
+        with suppress(ValueError):
+            value = json.loads(value)
+    return _decode_json(value)
+
+
+def _restore_request(row: Row) -> None:
+    """Give a gateway's row the fields that its request had in its own API."""
+    if isinstance(row.get("system"), str) and _PROVIDER.fullmatch(row["system"]):
+        del row["system"]
+    if "tools" in row:
+        row["tools"] = _decode_json(row["tools"])
+    if str(row.get("call_type")).endswith("anthropic_messages"):
+        row.setdefault("system", [])  # identifies the Messages API
+    messages = row.get("messages")
+    if isinstance(messages, str) and not messages.startswith("[{"):  # else a list that was cut
+        row.setdefault("input", row.pop("messages"))
+    if not isinstance(messages, list):
+        return
+    if tools := [each["content"] for each in messages if _is_tool_definition(each)]:
+        row["tools"] = tools
+        row["messages"] = [each for each in messages if not _is_tool_definition(each)]
+    if any(isinstance(each, dict) and "role" not in each for each in messages):
+        row["input"] = row.pop("messages")  # items of the Responses API
+
+
+def _is_tool_definition(message: Any) -> bool:
+    """Langfuse's SDK can append each tool as a message that answers no call."""
+    if not isinstance(message, dict) or message.get("role") != "tool" or "tool_call_id" in message:
+        return False
+    tool = message.get("content")
+    return isinstance(tool, dict) and bool(tool.keys() & {"function", "input_schema", "parameters"})
+
+
+def check_form_is_known(record: Row) -> None:
+    """Raise `BadRecord` for a gateway's row of which only a part would be read."""
+    if "input" in record and "type" not in record and record.keys() & _LANGFUSE_TRACE_FIELDS:
+        raise BadRecord("a trace of Langfuse lacks the model's prompts: export the observations")
+    if "generate_content" in str(record.get("call_type")):
+        raise BadRecord("unknown format: LiteLLM's calls of generate_content cannot be counted")
+    if detect_gateway(record) is not Gateway.LANGFUSE:
+        if record.keys() & _OBSERVATION_FIELDS:
+            raise BadRecord("an observation of Langfuse needs a known type, such as GENERATION")
+        return
+    request = _decode_input(record.get("input"))
+    if not isinstance(request, dict):
+        return
+    unread = [name for name in request if name not in _REQUEST_TEXT_FIELDS]
+    if request.keys() & {"messages", "prompt", "input", "text"}:
+        unread = [name for name in unread if _SENTENCE.search(str(request[name]))]
+    if unread:
+        raise BadRecord(
+            f"unknown format: the input has the fields {unread!r:.80}; record the request as "
+            "Chat Completions, Messages or Responses"
+        )
+
+
+def list_missing_fields(row: Row, gateway: Gateway | None) -> list[str]:
+    """Return the fields that an export omits, although they tell models and failed calls apart."""
+    if gateway is None:
+        return []
+    outcome = "level" if gateway is Gateway.LANGFUSE else "status"
+    return [name for name in ("model", outcome) if not row.get(name)]
 
 
 def _decode_json(value: Any) -> Any:
@@ -106,17 +227,20 @@ def _decode_json(value: Any) -> Any:
     return value
 
 
-def is_model_call(row: Row, *, has_prompt: bool) -> bool:
+def is_model_call(row: Row, gateway: Gateway | None, *, has_prompt: bool) -> bool:
     """Return whether a model generated text for this row, as far as the row shows."""
     if row.get("type") in _OTHER_OBSERVATIONS or row.get("run_type", "llm") != "llm":
         return False
-    if "call_type" in row:
-        is_gateway_hit = str(row.get("cache_hit")).lower() == "true"
-        if is_gateway_hit or _OTHER_CALL.search(str(row["call_type"])):
-            return False
+    if _OTHER_CALL.search(str(row.get("call_type", ""))):
+        return False
+    if gateway is not None and _is_gateway_hit(row):
+        return False
+    if gateway is Gateway.LANGFUSE and str(row.get("level")).strip().upper() == "ERROR":
+        return False
     if row.get("method") in ("GET", "HEAD", "OPTIONS", "DELETE") or _has_failed(row):
         return False
-    if "messages" not in row and "embed" in str(row.get("model")).lower():
+    is_chat = "messages" in row and gateway is not Gateway.LANGFUSE  # which has any list there
+    if not is_chat and "embed" in str(row.get("model")).lower():
         return False
     paths = [row[name].partition("?")[0] for name in _URL_FIELDS if isinstance(row.get(name), str)]
     if any(map(_OTHER_PATH.search, paths)):
@@ -124,6 +248,13 @@ def is_model_call(row: Row, *, has_prompt: bool) -> bool:
     if has_prompt or not paths or "method" not in row:
         return True
     return any(map(_GENERATION_PATH.search, paths))
+
+
+def _is_gateway_hit(row: Row) -> bool:
+    """Return whether LiteLLM answered from its own cache. It tells Langfuse in `metadata`."""
+    metadata = _decode_json(row.get("metadata"))
+    holders = [row, metadata] if isinstance(metadata, dict) else [row]
+    return any(str(holder.get("cache_hit")).lower() == "true" for holder in holders)
 
 
 def _has_failed(row: Row) -> bool:

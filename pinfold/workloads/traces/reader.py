@@ -285,6 +285,7 @@ class _Parser:
             parsed.append(
                 _Parsed(number, self._parse_row(row, session), record.trace_format, field)
             )
+        self._summary.add_missing_fields(record.missing_fields)
         if not parsed:
             self._summary.ignored_rows += 1
         elif record.stated_tokens and self.block_tokens:

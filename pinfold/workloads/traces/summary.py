@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from attrs import Factory, define
@@ -30,6 +30,12 @@ class TraceSummary:
     """The reader's count for the same lines."""
     differing_tokens: int = 0
     """The sum of each line's difference between the two, so that errors do not cancel out."""
+    missing_fields: dict[str, int] = Factory(dict)
+    """The number of a gateway's rows without each field for the model or the outcome."""
+
+    def add_missing_fields(self, names: Iterable[str]) -> None:
+        for name in names:
+            self.missing_fields[name] = self.missing_fields.get(name, 0) + 1
 
     def add_request(self, trace_format: str, session_field: str) -> None:
         self.formats[trace_format] = self.formats.get(trace_format, 0) + 1
@@ -56,6 +62,9 @@ class TraceSummary:
                 "Warning: the result omits the unreadable lines, which would also fill the caches. "
                 f"The first is line {self.first_unreadable_line}."
             )
+        for name, count in self.missing_fields.items():
+            repeats = "equal prompts to different models" if name == "model" else "retries"
+            yield f"Warning: {count:,} exported rows have no {name}, so {repeats} count as hits."
         if SHAREGPT in self.formats:
             yield (
                 "Each reply in a conversation counts as a request, without a pause after it. "
