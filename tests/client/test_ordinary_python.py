@@ -19,15 +19,24 @@ from pinfold.backends.tiers.ssd import SsdTier
 pinfold.client.connection.CLOSE_MS = pinfold.client.loop.GRACE_MS = 0
 pinfold.client.runner.GRACE_MS = 0
 
-class HungDisk(SsdTier):
+class LateDisk(SsdTier):
+    # It writes nothing in the background, so the group depends on the flush.
     def _reserve_space(self, *arguments):
+        while not cache._loop.transport._host.stop_reason:
+            time.sleep(0.01)
+        super()._reserve_space(*arguments)
+
+class HungDisk(LateDisk):
+    def _reserve_space(self, *arguments):
+        super()._reserve_space(*arguments)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
         time.sleep(60)
 
-def store(**options):
+def store(disk=LateDisk):
     global cache
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    cache = pinfold.LocalCache("64MiB", "64MiB", sys.argv[1], **options)
+    open_disk = lambda path: disk(path, claimed=False)
+    cache = pinfold.LocalCache("64MiB", "64MiB", sys.argv[1], open_disk=open_disk)
     cache.put_cache(pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1), [b"kv"])
 """
 
@@ -52,8 +61,7 @@ def test_exit_flushes(tmp_path, last_line):
 
 
 def test_interrupted_exit_warns(tmp_path):
-    last_line = "store(open_disk=lambda path: HungDisk(path, claimed=False))"
-    assert "the flush is unfinished" in run_program(tmp_path, last_line)
+    assert "the flush is unfinished" in run_program(tmp_path, "store(HungDisk)")
 
 
 @pytest.mark.parametrize("path", ["kv", "~/kv"])
