@@ -11,6 +11,8 @@ growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,0
 These run only if named:
 
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
+long_hits       the time until a hit is usable in vLLM on a busy device (needs `make engines`)
+long_lookups    the CPU time of a long lookup in vLLM and SGLang (needs `make engines`)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
@@ -41,6 +43,8 @@ DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
     "busy_engine",
+    "long_hits",
+    "long_lookups",
     "containers",
     "usable_hits",
     "page_cost",

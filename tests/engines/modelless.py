@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import pickle
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager
 from copy import copy
@@ -30,6 +30,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import core
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
@@ -56,6 +57,10 @@ class Model(NamedTuple):
     shard_bytes: int = 4_096
     prompt_chunks_max: int = 512
     step_chunks: int = 32
+    device_prompts: int = 1
+    """How many prompts of maximum length the device's KV cache holds."""
+    is_async: bool = False
+    """Whether a step may be scheduled before the previous one has ended."""
 
     def make_layer_specs(self) -> dict[str, Any]:
         elements = self.shard_bytes // torch.bfloat16.itemsize
@@ -92,16 +97,24 @@ class ModellessEngine:
     def __init__(self, scheduler: Any, workers: Sequence[Any]) -> None:
         self.scheduler = scheduler
         self.workers = workers
+        self.forward: Callable[[Any], object] = lambda _step: None
+        """Stands for the model, in tests that need one."""
         self._aggregator = KVOutputAggregator(len(workers))
         self._hasher = kv_cache_utils.get_request_block_hasher(CHUNK_TOKENS, sha256)
         self._names = map(str, count())
         self._cached_tokens: dict[str, int] = {}
 
-    def add(self, prompt: Sequence[int], **transfer_params: Any) -> str:
+    def make_request(
+        self, prompt: Sequence[int], max_tokens: int = 1, **transfer_params: Any
+    ) -> Any:
         tokens = [number for number in prompt for _ in range(CHUNK_TOKENS)] + [0]
-        sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": transfer_params})
-        request = Request(next(self._names), tokens, sampling, None, block_hasher=self._hasher)
-        self._cached_tokens[request.request_id] = len(tokens)
+        extra_args = {"kv_transfer_params": transfer_params}
+        sampling = SamplingParams(max_tokens=max_tokens, extra_args=extra_args)
+        return Request(next(self._names), tokens, sampling, None, block_hasher=self._hasher)
+
+    def add(self, prompt: Sequence[int], **options: Any) -> str:
+        request = self.make_request(prompt, **options)
+        self._cached_tokens[request.request_id] = request.num_tokens
         self.scheduler.add_request(request)
         return str(request.request_id)
 
@@ -119,14 +132,19 @@ class ModellessEngine:
         return self.finish(*[self.add(prompt, **transfer_params) for prompt in prompts])
 
     def step(self) -> None:
+        step, output = self.schedule()
+        output.kv_connector_output = self._run_workers(step)
+        self.scheduler.update_from_output(step, output)
+
+    def schedule(self) -> tuple[Any, Any]:
+        """Return the next step, and the model's output for it."""
         step = self.scheduler.schedule()
         sampled = []
         for name, tokens in step.num_scheduled_tokens.items():
             self._cached_tokens[name] -= tokens
             request = self.scheduler.requests[name]
             sampled.append([1] if request.num_computed_tokens >= request.num_tokens else [])
-        output = _make_output(list(step.num_scheduled_tokens), sampled, self._run_workers(step))
-        self.scheduler.update_from_output(step, output)
+        return step, _make_output(list(step.num_scheduled_tokens), sampled, None)
 
     def _run_workers(self, step: Any) -> Any:
         meta = step.kv_connector_metadata
@@ -136,16 +154,27 @@ class ModellessEngine:
                 finished_recving={job.req_id for job in meta.load_jobs.values()},
                 kv_connector_worker_meta=OffloadingWorkerMetadata(jobs),
             )
-        sent = pickle.dumps(meta)
+        self.run_before_forward(step)
+        self.forward(step)
+        self.run_after_forward()
+        # Waiting for the transfers saves the CPU time of many empty steps.
+        jobs = [job for worker in self.workers for job in worker._worker._jobs.values()]
+        wait([part for job in jobs for part in job.steps], TRANSFER_WAIT_S)
+        return self.collect_transfer_results(step)
+
+    def run_before_forward(self, step: Any) -> None:
+        sent = pickle.dumps(step.kv_connector_metadata)
         for worker in self.workers:
             received = pickle.loads(sent)  # noqa: S301
             worker.handle_preemptions(received)
             worker.bind_connector_metadata(received)
+
+    def run_after_forward(self) -> None:
+        for worker in self.workers:
             worker.start_load_kv(None)
             worker.wait_for_save()
-        # Waiting for the transfers saves the CPU time of many empty steps.
-        jobs = [job for worker in self.workers for job in worker._worker._jobs.values()]
-        wait([part for job in jobs for part in job.steps], TRANSFER_WAIT_S)
+
+    def collect_transfer_results(self, step: Any) -> Any:
         outputs = []
         for worker in self.workers:
             results = worker.get_transfer_results(step.finished_req_ids)
@@ -178,7 +207,7 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
         skip_tokenizer_init=True,
         dtype="bfloat16",
         enforce_eager=True,
-        async_scheduling=False,
+        async_scheduling=model.is_async,
         enable_prefix_caching=True,
         tensor_parallel_size=model.ranks,
         max_num_batched_tokens=model.step_chunks * CHUNK_TOKENS,
@@ -196,7 +225,7 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
 
 def _plan_kv_cache(config: Any, model: Model) -> Any:
     layers = model.make_layer_specs()
-    memory = (model.prompt_chunks_max + 8) * len(layers) * model.shard_bytes
+    memory = model.device_prompts * (model.prompt_chunks_max + 8) * len(layers) * model.shard_bytes
     if IS_VLLM_0_32:
         core.register_all_kvcache_specs(config)
         caches = kv_cache_utils.get_kv_cache_configs(config, [layers], [memory])
@@ -217,6 +246,7 @@ def _start_worker(config: Any, kv: Any, model: Model, rank: int) -> Any:
     config.parallel_config.rank = rank
     worker = PinfoldConnector(config, KVConnectorRole.WORKER, kv)
     pages = torch.zeros(kv.num_blocks, model.shard_bytes, dtype=torch.int8)
+    worker.kv_pages = pages
     worker.register_kv_caches(dict.fromkeys(model.make_layer_specs(), pages))
     return worker
 
@@ -245,6 +275,7 @@ def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEn
                 stack.callback(workers[-1].shutdown)
         with patch("pinfold.engines.vllm.connector.EngineHooks"):  # there are no weights to watch
             outputs = StructuredOutputManager(config)
-            scheduler = Scheduler(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)
+            kind = AsyncScheduler if model.is_async else Scheduler
+            scheduler = kind(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)
         stack.callback(scheduler.connector.shutdown)
         yield ModellessEngine(scheduler, workers)

@@ -12,7 +12,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import busy_engine, engine_load, full_cache, growth, loads, peers, show, ssd_rate
+from benchmarks import (
+    busy_engine,
+    engine_load,
+    full_cache,
+    growth,
+    loads,
+    long_hits,
+    long_lookups,
+    peers,
+    show,
+    ssd_rate,
+)
 from benchmarks.measure import (
     MeasuredSystem,
     RunSize,
@@ -166,6 +177,22 @@ def test_loads_benchmark_fails_beyond_its_bounds(mib, rate, cpu, failures) -> No
 def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
     result = busy_engine.Result(1, 1.4, 1, 0.9, 0.8, 0.8)._replace(**miss)
     assert len(busy_engine.list_failures(engine_load.TCP, result)) == len(miss)
+
+
+@pytest.mark.parametrize("miss", [{}, {"waits_s": [1.01]}, {"lost_hits": 1}, {"dropped_shards": 1}])
+@pytest.mark.parametrize(
+    ("case", "gain"), list(zip(long_hits.CASES, [3, 3, 0.9, 0.9], strict=True))
+)
+def test_long_hits_benchmark_fails_below_each_bound(case, gain, miss) -> None:
+    ours = long_hits.Result([1], floor_s=1, lost_hits=0, dropped_shards=0, busy_cores=1)
+    released = ours._replace(waits_s=[gain])
+    assert len(long_hits.list_failures(case, ours._replace(**miss), released)) == len(miss)
+
+
+@pytest.mark.parametrize(("gain", "failures"), [(1.25, 0), (1.24, 2)])
+def test_long_lookups_benchmark_fails_below_its_bound(monkeypatch, gain, failures) -> None:
+    monkeypatch.setattr(long_lookups, "compare_lookups", lambda *_: (50, gain))
+    assert len(long_lookups.run(TINY).failures) == failures
 
 
 @pytest.mark.processes
