@@ -1,5 +1,6 @@
 """The pipeline through which a vLLM worker loads: threads, overlap, fairness and failures."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import cycle
 from threading import Barrier, Event
@@ -16,7 +17,7 @@ from pinfold.engines.transfer import loads
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import CpuCopier, Piece
 from tests.support.engine_cluster import make_engines_connect_to_cache
-from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
+from tests.support.engine_windows import TEMPLATE, StepEnd, make_transfers_in_threads
 from tests.support.waiting import wait_until
 
 SIZE = 4_096
@@ -41,8 +42,8 @@ class Worker:
         self.window = self.transfers.load_window
         self.pipeline = loads.LoadPipeline(self.transfers, self.copier)
 
-    def load(self, numbers, sources="a"):
-        self.job = Job("request", True, None)
+    def load(self, numbers, sources="a", after=None):
+        self.job = Job("request", True, after)
         return self.pipeline.start(self.job, TEMPLATE, list_shards(numbers, sources))
 
     def list_loaded_blocks(self):
@@ -131,6 +132,57 @@ def test_dropped_load_writes_no_block(make_worker):
     worker = make_worker(threads=1, rows=2)
     call_before(worker.transfers, "load", lambda _: setattr(worker.job, "is_dropped", True))
     assert (worker.load([0]).result(), worker.list_loaded_blocks()) == (False, [])
+
+
+@pytest.mark.parametrize("has_event", [False, True])
+def test_load_that_awaits_the_device_delays_no_load_or_probe(make_worker, has_event):
+    worker = make_worker(threads=1, rows=1)
+    passed = StepEnd()
+    passed.set()
+    with StepEnd() as step:
+        waiting = worker.load([0, 1], after=step)
+        worker.pipeline.start_probe(TEMPLATE, list_shards([2]))
+        wait_until(worker.pipeline.take_samples, "the probe ends")
+        assert worker.load([3, 4], after=passed if has_event else None).result(WAIT_S)
+        assert (waiting.done(), worker.list_loaded_blocks()) == (False, [3, 4])
+    assert waiting.result(WAIT_S)
+    assert worker.list_loaded_blocks() == [0, 1, 3, 4]
+
+
+def test_each_load_waits_only_for_its_own_step(make_worker):
+    worker = make_worker(threads=2, rows=2)
+    with StepEnd() as first, StepEnd() as second:
+        older = worker.load(range(6), after=first)
+        newer = worker.load([7], after=second)
+        first.set()
+        assert older.result(WAIT_S)
+        assert worker.list_loaded_blocks() == list(range(6))
+    assert newer.result(WAIT_S)
+
+
+def test_load_dropped_during_its_step_fetches_nothing(make_worker):
+    worker = make_worker(threads=1, rows=2)
+    with StepEnd() as step:
+        result = worker.load([0], after=step)
+        worker.job.is_dropped = True
+    assert (result.result(WAIT_S), worker.transfers.take_counts()) == (False, {})
+
+
+def test_closing_does_not_wait_for_the_device(make_worker):
+    worker = make_worker(threads=1, rows=2)
+    with ThreadPoolExecutor(1) as engine, StepEnd() as step:
+        results = [worker.load([n], after=step) for n in range(2)]
+        engine.submit(worker.pipeline.close).result(WAIT_S)
+        assert [result.result(0) for result in results] == [False, False]
+    assert worker.list_loaded_blocks() == []
+
+
+def test_device_error_ends_a_waiting_load(make_worker):
+    worker = make_worker(threads=1, rows=2)
+    broken = StepEnd()
+    broken.synchronize = lambda: 1 / 0
+    worker.copier.copy_blocks_from_host = lambda _, after: after.synchronize()
+    assert isinstance(worker.load([0], after=broken).exception(WAIT_S), ZeroDivisionError)
 
 
 def test_load_without_shards_fails(make_worker):

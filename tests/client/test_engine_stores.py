@@ -12,11 +12,12 @@ import torch
 
 from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks
+from pinfold.engines.transfer import stores
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import CpuCopier, Piece
 from pinfold.engines.transfer.stores import StorePipeline
 from tests.support.engine_cluster import make_engines_connect_to_cache
-from tests.support.engine_windows import TEMPLATE, make_transfers_in_threads
+from tests.support.engine_windows import TEMPLATE, StepEnd, make_transfers_in_threads
 from tests.support.waiting import wait_until
 
 SIZE = 4_096
@@ -60,8 +61,8 @@ class Worker:
         self.engine_thread = ThreadPoolExecutor(1)
         self.jobs = []
 
-    def store(self, blocks, *, is_answered=True):
-        job = Job("request", False, None)
+    def store(self, blocks, *, is_answered=True, after=None):
+        job = Job("request", False, after)
         self.jobs.append(job)
         shards = [Shard(bytes([n]), 0, Piece(0, 0, [n])) for n in blocks]
         self.pipeline.start(job, TEMPLATE, shards)
@@ -158,3 +159,29 @@ def test_failed_copy_ends_only_its_own_store(worker):
     worker.store([1])
     assert worker.finish() == [1]
     assert broken.steps[0].exception(WAIT_S)
+
+
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_store_that_awaits_the_device_delays_no_other(worker, is_wanted):
+    worker.copier.permits.release(BLOCKS)
+    older = worker.store(range(4), is_answered=False)
+    with StepEnd() as step:
+        newer = worker.store(range(4, 8), after=step)
+        if is_wanted:
+            worker.reuse(newer, {5})
+            assert worker.copier.was_polled.wait(WAIT_S)
+        worker.pipeline.skip_cached(older, {})
+        assert older.steps[0].result(WAIT_S)
+        wait_until(lambda: len(worker.window._free) == BLOCKS, "no store has a row")
+        assert worker.copier.started == [0, 1, 2, 3]
+    assert worker.finish() == list(range(8))
+
+
+def test_timeout_of_a_store_begins_after_its_step(worker, monkeypatch):
+    worker.copier.permits.release(BLOCKS)
+    unanswered = worker.store([0], is_answered=False)
+    with StepEnd() as step:
+        worker.store([1], after=step)
+        monkeypatch.setattr(stores, "monotonic", lambda: unanswered.started_s + 3_600)
+        assert unanswered.steps[0].result(WAIT_S) is False
+    assert worker.finish() == [1]

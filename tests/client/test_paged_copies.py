@@ -15,6 +15,7 @@ from pinfold.engines.transfer.paged import (
     TransferWindow,
     find_round_trip_copy_error,
     stack_evenly_spaced_layers,
+    wait_for_cuda_event,
 )
 from tests.support.cuda_double import FakeGpu
 
@@ -182,6 +183,8 @@ def test_copies_open_a_context_only_on_their_device(monkeypatch, is_device_curre
     [row] = window.take(1, lambda: False)
     piece = Piece(0, 0, [1, 2, 3, 4])
     after = copier.record_cuda_event()
+    call_in_other_thread(wait_for_cuda_event, after)
+    assert after.stream.done >= after.position
     call_in_other_thread(copier.copy_blocks_to_host, piece, row, after)
     call_in_other_thread(copier.copy_blocks_from_host, [(piece, row)], after)
     call_in_other_thread(window.close)

@@ -52,3 +52,10 @@ def cluster_fixture(tmp_path: Path) -> Iterator[LocalCluster]:
     values = {"node.dram": "256MiB", "node.ssd": "1GiB"}
     with LocalCluster(ClusterOptions(("n1", "n2"), tmp_path / "cluster", values)) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def long_lookup_timeouts(monkeypatch):
+    """A busy host must not turn a hit into a miss."""
+    monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
+    monkeypatch.setattr("pinfold.engines.lookups.LOOKUP_WAIT_S", 60)

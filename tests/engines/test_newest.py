@@ -25,6 +25,7 @@ VLLM_SAMPLE = [
 ]
 VLLM = [
     "test_vllm.py",
+    "test_vllm_busy_device.py",
     "test_vllm_fences.py",
     "test_vllm_guards.py",
     "test_vllm_internals.py",

@@ -17,10 +17,8 @@ HYBRIDS = pytest.mark.parametrize(
 
 
 @pytest.fixture(autouse=True)
-def long_timeouts(monkeypatch):
+def long_timeouts(monkeypatch, long_lookup_timeouts):
     """A busy host must not turn a hit into a miss."""
-    monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
-    monkeypatch.setattr("pinfold.engines.lookups.LOOKUP_WAIT_S", 60)
     monkeypatch.setattr("pinfold.engines.transfer.loads.LOAD_TIMEOUT_MS", 60_000)
     monkeypatch.setattr("pinfold.engines.vllm.worker.FLUSH_WAIT_S", 60)
 

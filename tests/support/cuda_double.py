@@ -6,8 +6,8 @@
 - New device memory holds garbage. A host copy is asynchronous only with `non_blocking` and pinned
   memory.
 - A device gets a context when it is selected, or when a thread whose current device it is pins
-  memory or queries an event. Leaving a stream selects the previous device; leaving a device does
-  not.
+  memory, or queries or awaits an event. Leaving a stream selects the previous device; leaving a
+  device does not.
 - A failed `cudaHostRegister` also fails the next kernel of its thread.
 - During a graph capture, querying an event fails.
 
@@ -147,7 +147,12 @@ class Event:
 
     def record(self, stream):
         self.stream = stream
+        self.device = stream.device
         self.position = stream.added
+
+    def synchronize(self):
+        self.gpu.open_context()
+        self.stream.run_until(self.position)
 
     def query(self):
         self.gpu.open_context()

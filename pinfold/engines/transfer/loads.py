@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from threading import Lock
 from typing import Any
 
@@ -12,6 +13,7 @@ from attrs import define, field
 
 from pinfold.engines.batching import BATCH_BYTES_MAX, BATCH_BYTES_MIN
 from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.transfer.gate import DeviceGate
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import BlockCopier
 from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, Transfers
@@ -79,6 +81,7 @@ class LoadPipeline:
         self._threads = transfers.threads
         self._submit_fetch = transfers.load_threads.submit
         self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
+        self._gate = DeviceGate()
         self._stalled_until_s = 0.0
         self._lock = Lock()  # guards the running loads
         self._running: set[_Load] = set()
@@ -90,12 +93,17 @@ class LoadPipeline:
     ) -> Future[bool]:
         """Load shards, each given after its source, into their blocks. Stop at the first failure.
 
-        A load without shards or without a `template` fails. Once the result is set, no thread
-        accesses the blocks.
+        The load takes no thread or row until the job's event has passed. It fails without shards
+        or without a `template`. Once the result is set, no thread accesses the blocks.
         """
-        load = _Load(job, template)
-        self._submit(self._submit_fetch, self._plan_batches, load, shards)
+        load = _Load(job, template, tasks=1)  # its first task is the wait at the gate
+        with self._lock:
+            self._running.add(load)
+        self._gate.admit(job, partial(self._run_task, self._enter_pipeline, load, shards))
         return load.result
+
+    def _enter_pipeline(self, load: _Load, shards: Iterable[tuple[str, Shard]]) -> None:
+        self._submit(self._submit_fetch, self._plan_batches, load, shards)
 
     def start_probe(
         self, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
@@ -224,10 +232,11 @@ class LoadPipeline:
             self._window.release(rows)
 
     def close(self) -> None:
-        """Drop the running loads, and wait for their batches in flight."""
+        """Drop the running loads, and wait for their batches in flight, but for no event."""
         with self._lock:
             running = list(self._running)
         for load in running:
             load.job.is_dropped = True
+        self._gate.close()
         wait([load.result for load in running])
         self.upload_thread.shutdown()

@@ -20,6 +20,8 @@ from pinfold.transport.huge_pages import map_huge_pages
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096
+NO_DEVICE: Final = -1
+"""Makes `torch.cuda.device` do nothing."""
 RANGES_MAX: Final = 8_192
 """The most address ranges in one batched copy. Some drivers crash on larger batches."""
 
@@ -93,6 +95,12 @@ class TransferWindow:
             self.is_pinned = False
             with _cuda.device(self._device):
                 _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
+
+
+def wait_for_cuda_event(event: Any) -> None:
+    """Block any thread until an event has passed, without opening a context on another device."""
+    with _cuda.device(getattr(event, "device", NO_DEVICE)):  # a simulated event has none
+        event.synchronize()
 
 
 def stack_evenly_spaced_layers(layers: Sequence[Any]) -> list[Any]:

@@ -9,20 +9,23 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from itertools import chain
+from math import inf
 from threading import Condition
 from typing import Any, Final
 
 from attrs import define, field
 
 from pinfold.engines.lookups import CachedShards, KeyTemplate
+from pinfold.engines.transfer.gate import DeviceGate
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import BlockCopier
 from pinfold.engines.transfer.transfers import Transfers
 from pinfold.system.clock import monotonic
 
 STORE_TIMEOUT_MS: Final = 10_000
-"""How long a store may take to copy its blocks, unless the option `timeout` is set."""
+"""How long a store may take to copy its computed blocks, unless the option `timeout` is set."""
 DEVICE_POLL_S: Final = 0.001
 EXPIRY_POLL_S: Final = 0.05
 Blocks = Collection[int] | None
@@ -41,6 +44,9 @@ class _Store:
     urgent: deque[Shard] = field(factory=deque)
     """The shards whose blocks the engine is waiting for."""
     copying: Shard | None = None
+    is_computed: bool = False
+    """Whether the device has written the blocks. Until then, not even urgent ones are copied."""
+    deadline_s: float = inf
     is_answered: bool = False
     """Whether the cached shards are known. Until then, only urgent ones are copied."""
     is_complete: bool = True
@@ -60,18 +66,26 @@ class StorePipeline:
         self._batch_rows = batch_rows
         self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
         self.copy_thread = ThreadPoolExecutor(1, "pinfold-copy")
+        self._gate = DeviceGate()
         # Guards the stores. The window calls back with its own lock held, so never hold this one
         # during a call of the window.
         self._changed = Condition()
         self._stores: dict[Job, _Store] = {}
 
     def start(self, job: Job, template: KeyTemplate, shards: Iterable[Shard]) -> None:
-        """Queue a store, which waits for `skip_cached`."""
+        """Queue a store, which waits for the job's event and for `skip_cached`."""
         store = _Store(job, template, deque(shards))
         job.steps.append(store.result)
         with self._changed:
             self._stores[job] = store
         self.copy_thread.submit(self._copy_until_idle)
+        self._gate.admit(job, partial(self._mark_computed, store))
+
+    def _mark_computed(self, store: _Store) -> None:
+        with self._changed:
+            store.is_computed = True
+            store.deadline_s = monotonic() + self._timeout_s
+            self._changed.notify_all()
 
     def skip_cached(self, job: Job, cached: CachedShards | None) -> None:
         """Let a store proceed with the shards that are not cached. None drops it."""
@@ -89,11 +103,13 @@ class StorePipeline:
             store.is_answered = True
             self._changed.notify_all()
 
-    def reclaim(self, wanted: Mapping[Job, Blocks], wait_s: float) -> None:
+    def reclaim(
+        self, wanted: Mapping[Job, Blocks], wait_s: float, *, awaits_device: bool = True
+    ) -> None:
         """Return once the stores no longer read these blocks. Call it in the engine's thread.
 
-        This waits for as long as the device has earlier work, then for `wait_s`, and then for one
-        shard's copy at most.
+        With `awaits_device`, this first waits for as long as the device has earlier work. It then
+        waits for `wait_s`, and then for one shard's copy at most.
         """
         with self._changed:
             stores = {self._stores[job]: wanted[job] for job in wanted if job in self._stores}
@@ -111,7 +127,7 @@ class StorePipeline:
             if are_blocks_free():
                 return
             # The engine's next step cannot begin before this event, so waiting for it is free.
-            earlier_work = self._copier.record_cuda_event()
+            earlier_work = self._copier.record_cuda_event() if awaits_device else None
             while earlier_work is not None and not earlier_work.query():
                 if self._changed.wait_for(are_blocks_free, DEVICE_POLL_S):
                     return
@@ -148,7 +164,7 @@ class StorePipeline:
     def _end_finished_stores(self) -> None:
         """Call only between batches: a result must not be set before its last batch is a step."""
         for job, store in list(self._stores.items()):
-            if monotonic() > job.started_s + self._timeout_s:
+            if monotonic() > store.deadline_s:
                 self._drop(store, store.urgent)
                 self._drop(store, store.queued)
                 self._changed.notify_all()
@@ -161,7 +177,7 @@ class StorePipeline:
                 store.result.set_exception(store.error)
 
     def _select_store(self) -> _Store | None:
-        stores = self._stores.values()
+        stores = [store for store in self._stores.values() if store.is_computed]
         urgent = (store for store in stores if store.urgent)
         ready = (store for store in stores if store.queued and store.is_answered)
         return next(chain(urgent, ready), None)
@@ -215,4 +231,5 @@ class StorePipeline:
 
     def close(self) -> None:
         """Wait for the copies. The caller must first reclaim all blocks."""
+        self._gate.close()
         self.copy_thread.shutdown()
