@@ -83,9 +83,9 @@ class TieringManagerHarness:
         self.manager.on_schedule_end(context(**dict.fromkeys(context._fields, ())))
         return not self.manager.has_pending_work()
 
-    def store(self, keys=KEYS, wait=True):
+    def store(self, keys=KEYS, wait=True, content=None):
         request = self.start_request()
-        content = [os.urandom(self.size) for _ in keys]
+        content = content or [os.urandom(self.size) for _ in keys]
         prepared = self.manager.prepare_store(keys, request, **self.trigger)
         if prepared.keys_to_store:
             for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
