@@ -349,6 +349,22 @@ def chunk_ids(key: Key, names: tuple[ChunkName, ...]) -> tuple[GroupId, ...]:
     return tuple([hash_fields(shared, prefix, blocks, at, root) for prefix, at, root in names])
 
 
+def compute_sibling_ids(key: Key, prefixes: Iterable[str]) -> list[GroupId]:
+    """Return the IDs of the keys that equal `key` except for their prefix, without making them."""
+    shared = _hash_model_fields(key)
+    root = key.root
+    # This is the text of `_hash_group_fields`. Formatting all of it takes longer than hashing it.
+    common_fields = f"{key.blocks!a}, {key.tokens!a}"
+    quoted_root = ascii(root)
+    ids = []
+    for prefix in prefixes:
+        own_root = "''" if prefix == root else quoted_root  # the canonical form of `Key`
+        digest = shared.copy()
+        digest.update(f"({prefix!a}, {common_fields}, {own_root})".encode("ascii"))
+        ids.append(GroupId(_hash_chain_root(root or prefix) + digest.digest()))
+    return ids
+
+
 def _hash_model_fields(key: Key) -> blake2b:
     layout = key.layout
     shared_hash = _hash_fields_common_to_model_keys(

@@ -143,6 +143,9 @@ def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]
     for index, given in enumerate(buffers):
         if isinstance(given, bytes | bytearray):
             continue
+        if _is_writable_bytes(given):
+            buffers[index] = given[:]  # the caller may release its own view
+            continue
         block = Block(given, index)
         block.check_layout(layout)
         if block.view is not None:

@@ -99,6 +99,8 @@ def list_blocks(items: Iterable[T]) -> tuple[T, ...]:
 
 def to_group_id(group: Group) -> GroupId:
     """Return the ID of a group given by key or ID. Raises TypeError for any other value."""
+    if type(group) is bytes:  # each shard of a long lookup
+        return GroupId(group)
     if isinstance(group, Key):
         key_id = group_id(group)
         for listener in KEY_LISTENERS:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
-from itertools import compress, takewhile
+from itertools import compress, repeat, starmap, takewhile
 from math import inf
 from threading import Event, Lock
 from typing import Final
@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 from attrs import define, field, frozen
 
 from pinfold.core.answers import Route
-from pinfold.core.ids import GroupId, Key, Layout, group_id
+from pinfold.core.ids import GroupId, Key, Layout, compute_sibling_ids
 from pinfold.engines.chunks import KEY_MS, Chunks, describe_source
 from pinfold.system.clock import monotonic
 
@@ -33,6 +33,7 @@ SHARED_HIT_S: Final = 1.0
 """How long a hit of an unfinished request also serves the requests that arrive after it."""
 SEARCH_GROWTH: Final = 4
 """The factor by which each further probe for a window reaches farther back."""
+RAW_BYTES: Final = Layout()
 CachedShards = dict[bytes, Sequence[int]]
 """The numbers of the cached shards of each chunk that has any."""
 
@@ -48,8 +49,18 @@ class KeyTemplate:
     blocks: int
 
     def make_key(self, chunk: bytes, shard: int = 0) -> Key:
-        prefix = chunk.hex() + self.adapter + (f"/{shard}" if shard else "")
-        return Key(self.tenant, *self.identity, Layout(), prefix, self.blocks, root=self.root)
+        return self._make_key_with_prefix(self._make_prefix(chunk, shard))
+
+    def make_ids(self, shards: Iterable[tuple[bytes, int]]) -> list[GroupId]:
+        """Return the ID of `make_key` for each chunk and shard, without making the keys."""
+        prefixes = starmap(self._make_prefix, shards)
+        return compute_sibling_ids(self._make_key_with_prefix(""), prefixes)
+
+    def _make_prefix(self, chunk: bytes, shard: int) -> str:
+        return chunk.hex() + self.adapter + (f"/{shard}" if shard else "")
+
+    def _make_key_with_prefix(self, prefix: str) -> Key:
+        return Key(self.tenant, *self.identity, RAW_BYTES, prefix, self.blocks, root=self.root)
 
 
 @frozen
@@ -100,8 +111,9 @@ class Answer:
     @property
     def source(self) -> str:
         """The nodes and tiers of the shards, as one name."""
-        names = {describe_source(route) for route in self.routes if route}
-        return "+".join(sorted(names))
+        # With a cell list, a node's name includes its cell.
+        distinct = {(route.node, route.tier): route for route in self.routes if route}
+        return "+".join(sorted(map(describe_source, distinct.values())))
 
 
 class SharedAnswers:
@@ -381,7 +393,7 @@ class Lookup:
 
     def _make_ids(self, chunks: Iterable[bytes], shard: int) -> list[GroupId]:
         started_s = monotonic()
-        ids = [group_id(self.template.make_key(chunk, shard)) for chunk in chunks]
+        ids = self.template.make_ids(zip(chunks, repeat(shard)))
         with self._shared.lock:
             self._shared.hashing_s += monotonic() - started_s
         return ids

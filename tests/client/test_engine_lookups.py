@@ -3,14 +3,18 @@
 from concurrent.futures import Future
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
+from attrs import evolve
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pinfold import LocalCache
-from pinfold.core.ids import group_id
+from pinfold.core.ids import Key, Layout, Tier, compute_sibling_ids, group_id
 from pinfold.engines import lookups
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
+from pinfold.engines.lookups import Answer, ChunkSequence, KeyTemplate, Lookup, SharedAnswers
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.waiting import wait_until
 
@@ -100,15 +104,48 @@ def test_time_for_hashing_keys_does_not_expire_a_lookup(shared, monkeypatch):
     """The keys of a very long prompt take seconds on a busy host."""
     clock = SimpleNamespace(now_s=0.0)
 
-    def hash_slowly(key):
-        clock.now_s += 1
-        return group_id(key)
+    def hash_slowly(key, prefixes):
+        ids = compute_sibling_ids(key, prefixes)
+        clock.now_s += len(ids)
+        return ids
 
     monkeypatch.setattr(lookups, "monotonic", lambda: clock.now_s)
-    monkeypatch.setattr(lookups, "group_id", hash_slowly)
+    monkeypatch.setattr(lookups, "compute_sibling_ids", hash_slowly)
     lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
     lookup.result = Future()
     lookup.run()
     assert lookup.is_pending()
     clock.now_s += 2
     assert not lookup.is_pending()
+
+
+@given(st.text(), st.lists(st.text()), st.integers(1, 9), st.tuples(st.integers(), st.integers()))
+def test_sibling_ids_are_those_of_their_keys(root, prefixes, blocks, tokens):
+    key = Key("t", "m", "r", Layout(), "", blocks, tokens=tokens, root=root)
+    prefixes = [*prefixes, root, "'\"\\é"]
+    expected = [group_id(evolve(key, prefix=prefix)) for prefix in prefixes]
+    assert compute_sibling_ids(key, prefixes) == expected
+
+
+@pytest.mark.parametrize("root", ["", "ab", "root"])
+@pytest.mark.parametrize("adapter", ["", "+lora"])
+def test_template_keeps_the_ids_of_stored_chunks(root, adapter):
+    template = KeyTemplate("t", ("m", "r"), adapter, root, 2)
+    shards = [(b"\xab", 0), (b"\xab", 7)]
+    prefixes = [f"ab{adapter}", f"ab{adapter}/7"]
+    keys = [Key("t", "m", "r", Layout(), prefix, 2, root=root) for prefix in prefixes]
+    assert [template.make_key(*shard) for shard in shards] == keys
+    assert template.make_ids(shards) == list(map(group_id, keys))
+
+
+def test_lookup_makes_no_key_per_chunk(cache, shared):
+    store(cache, CHAIN)
+    with patch.object(lookups, "Key", wraps=Key) as make_key:
+        assert look_up(shared, FULL).hit_tokens == len(CHAIN)
+    assert make_key.call_count == 1
+
+
+def test_source_names_each_node_and_tier_once():
+    places = [("n2", Tier.DRAM), ("n1", Tier.SSD), ("n1", Tier.DRAM), ("n2", Tier.DRAM)]
+    routes = [SimpleNamespace(cell="", node=node, tier=tier) for node, tier in places]
+    assert Answer(None, [*routes, None]).source == "/n1/DRAM+/n1/SSD+/n2/DRAM"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from functools import cache, lru_cache
+from operator import attrgetter
 from typing import Any, Final, get_args, get_type_hints
 
 import attrs
@@ -20,6 +21,7 @@ from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, in_cell
 
 _set_cell: Final = lru_cache(maxsize=256, typed=True)(in_cell)
 """The chunks of a run all have one copy ID."""
+_read_route_fields: Final = attrgetter(*attrs.fields_dict(Route))
 
 
 def _can_have_label(hint: Any) -> bool:
@@ -59,12 +61,12 @@ class _Relabeling(ABC):
 
     def change_route(self, route: Route) -> Route:
         """Like `change_record`, but faster, because every chunk of a lookup or load has a route."""
-        return evolve(
-            route,
-            copy=self.change_id(route.copy),
-            node=self.change_node(route.node, "node"),
-            replicas=route.replicas and self.apply(route.replicas),
-        )
+        changed = Route(*_read_route_fields(route))
+        changed.copy = self.change_id(route.copy)
+        changed.node = self.change_node(route.node, "node")
+        if route.replicas:
+            changed.replicas = self.apply(route.replicas)
+        return changed
 
     def change_record(self, record: Any) -> Any:
         changes = {}

@@ -19,7 +19,7 @@ from typing import Any, Final
 from uuid import uuid4
 
 from pinfold.client.chains import count_cached_prefix
-from pinfold.core.ids import GroupId, Key, Layout, group_id
+from pinfold.core.ids import GroupId, Key, Layout, compute_sibling_ids
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_version, identify_model_weights
 from pinfold.engines.identity.resolved import list_quantized_types
@@ -282,7 +282,9 @@ class PinfoldStorage(HiCacheStorage):
         )
 
     def _make_ids(self, pages: list[str], pool: str) -> list[GroupId]:
-        return [group_id(self._make_key(page, pool)) for page in pages]
+        template = self._make_key("", pool)
+        suffix = template.prefix
+        return compute_sibling_ids(template, [page + suffix for page in pages])
 
     def _find_window_ends(self, transfer: Any, pages: list[str]) -> Collection[int]:
         """Return the prefix lengths at which one pool's window or state is cached.

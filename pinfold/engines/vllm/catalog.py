@@ -12,7 +12,7 @@ from attrs import define, frozen
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingCounterMetadata, OffloadingEvent
 
-from pinfold.core.ids import Key, group_id
+from pinfold.core.ids import GroupId
 from pinfold.engines.chunks import Chunks, Health, count_chunk_blocks
 from pinfold.engines.identity import Identity, check_options_are_strings
 from pinfold.engines.inventory import Entry, Inventory
@@ -242,13 +242,11 @@ class Catalog:
         """Return the numbers of a chunk's shards."""
         return (0,)
 
-    def _make_keys(self, template: KeyTemplate, chunks: Iterable[bytes]) -> list[Key]:
-        """Return the keys of all shards, chunk by chunk."""
-        return [
-            template.make_key(chunk, shard)
-            for chunk in chunks
-            for shard in self._list_shards(chunk)
-        ]
+    def _make_ids(self, template: KeyTemplate, chunks: Iterable[bytes]) -> list[GroupId]:
+        """Return the IDs of all shards, chunk by chunk."""
+        return template.make_ids(
+            (chunk, shard) for chunk in chunks for shard in self._list_shards(chunk)
+        )
 
     def mark_requests_stale(self, is_stale: bool) -> None:
         """Make all unfinished requests bypass pinfold, or use it again."""
@@ -271,7 +269,7 @@ class Catalog:
     def start_handoff_wait(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
         if template := self._make_key_template(request):
-            groups = list(map(group_id, self._make_keys(template, keys)))
+            groups = self._make_ids(template, keys)
             self.get_request_lookup_record(request).handoff = HandoffWait(
                 lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
             )
@@ -286,7 +284,7 @@ class Catalog:
         if self._announced is not None and template.identity == self.identity.name:
             entries = {}
             for chunk in chunks:
-                first, *others = map(group_id, self._make_keys(template, [chunk]))
+                first, *others = self._make_ids(template, [chunk])
                 entries[chunk] = Entry(first, self._shard_bytes, tuple(others))
             self._announced.add_stored_chunks(entries)
 
