@@ -13,6 +13,8 @@ These run only if named:
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 long_hits       the time until a hit is usable in vLLM on a busy device (needs `make engines`)
 long_lookups    the CPU time of a long lookup in vLLM and SGLang (needs `make engines`)
+sglang_loads    SGLang's load rate on the host and over a delayed link (needs `make engines`, root)
+ssd_hits        the CPU time of a hit from the host's own SSD (needs `make engines`)
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
@@ -45,6 +47,8 @@ SECTIONS = (
     "busy_engine",
     "long_hits",
     "long_lookups",
+    "sglang_loads",
+    "ssd_hits",
     "containers",
     "usable_hits",
     "page_cost",

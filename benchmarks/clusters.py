@@ -35,10 +35,10 @@ class RunningSite(NamedTuple):
 
 
 @contextmanager
-def run_site(*flags: str) -> Iterator[RunningSite]:
+def run_site(*flags: str, host: str = "127.0.0.1") -> Iterator[RunningSite]:
     """Run the directory and the node that `pinfold site` configures for one tenant."""
     with TemporaryDirectory() as folder, Site(Path(folder)) as site:
-        command = [PINFOLD, "site", folder, f"--endpoints={CELL}=127.0.0.1:{find_free_port()}"]
+        command = [PINFOLD, "site", folder, f"--endpoints={CELL}={host}:{find_free_port()}"]
         command += [f"--tenants={TENANT}", f"--nodes={CELL}/n1", "--ssd=0", *flags]
         with patch.dict(os.environ):
             os.environ.pop("PINFOLD_KEYS_FILE", None)  # the servers would inherit it

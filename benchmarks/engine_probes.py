@@ -22,7 +22,12 @@ Probe = Callable[..., Any]
 """Calls the function that the program has passed to `answer_requests`."""
 ANSWER_MARK = "answer: "
 """Tells an answer from the engines' own output."""
-SHARED_FILES = "benchmarks/engine_probes.py", "tests/engines/modelless.py"
+SHARED_FILES = (
+    "benchmarks/clusters.py",
+    "benchmarks/delayed_link.py",
+    "benchmarks/engine_probes.py",
+    "tests/engines/modelless.py",
+)
 
 
 def answer_requests(measure: Callable[..., Any]) -> None:

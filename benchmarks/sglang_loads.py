@@ -1,0 +1,64 @@
+"""An SGLang rank's load rate on its node's host and over a delayed link, against release 0.7."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.engine_probes import start_probes
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.peers import NotInstalledError
+
+RELEASE = "0.7"
+
+
+class Link(NamedTuple):
+    name: str
+    round_trip_s: float
+    gain_min: float
+
+
+# The long delay makes TCP's window the limit, and not this host's cores.
+LINKS = Link("Same host", 0, 1.2), Link("Encrypted, 40 ms per round trip", 0.04, 2)
+
+
+def compare_loads(link: Link, size: RunSize) -> tuple[float, float]:
+    """Return the medians of our GB/s, and of the gain in each round."""
+    if link.round_trip_s and (os.geteuid() or not shutil.which("ip")):
+        raise NotInstalledError("the delayed link needs root and iproute2")
+    rates = []
+    gains = []
+    with start_probes(RELEASE, "sglang_loads_probe", str(link.round_trip_s)) as (ours, released):
+        for number in range(size.rounds):
+            order = (released, ours) if number % 2 else (ours, released)
+            measured = {probe: probe(size.slice_s) for probe in order}
+            rates.append(measured[ours])
+            gains.append(measured[ours] / measured[released])
+    return median(rates), median(gains)
+
+
+def run(size: RunSize) -> SectionResult:
+    rates = Table("One rank's loads", ("Path", "GB/s"), [])
+    gains = Table(f"Rate relative to {RELEASE}", ("Path", "Ratio"), [], is_published=False)
+    section = SectionResult(
+        "128 pages of 2.25 MiB per call, into SGLang's host pool, without an engine. Medians of "
+        f"{size.rounds} interleaved rounds.",
+        tables=[rates, gains],
+    )
+    for link in LINKS:
+        log_progress(f"  {link.name}")
+        try:
+            rate, gain = compare_loads(link, size)
+        except NotInstalledError as error:
+            section.missing.append(str(error))
+            break
+        rates.rows.append((link.name, f"{rate:.2g}"))
+        gains.rows.append((link.name, f"{gain:.2f}"))
+        if gain < link.gain_min:
+            section.failures.append(
+                f"{link.name}: SGLang loads at {gain:.2f} times the rate of {RELEASE}, "
+                f"below {link.gain_min}"
+            )
+    return section
