@@ -106,9 +106,9 @@ def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
         return f"waits for {purge.waiting_for}"
     first, *others = purge.missing_nodes
     if not others:
-        return f"waits for {first}: start it or, if it is gone, run `pinfold drain {first}`"
+        return f"waits for {first}: start it, or wipe its disk and run `pinfold drain {first}`"
     names = abbreviate_names(purge.missing_nodes)
-    return f"waits for {names}: start each or, if it is gone, run `pinfold drain NODE`"
+    return f"waits for {names}: start each, or wipe its disk and run `pinfold drain NODE`"
 
 
 def describe_problems(report: StatusReport, samples: Samples) -> list[str]:

@@ -54,7 +54,7 @@ def test_checks_and_metrics_follow_a_shrinking_fleet(capfd):
 def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
     with make_small_cluster("n1", "n2", directory__store=store, directory__scan="500ms") as cluster:
         cli = make_site_cli(capfd, cluster)
-        remedy = "waits for main/n2: start it or, if it is gone, run `pinfold drain main/n2`"
+        remedy = "waits for main/n2: start it, or wipe its disk and run `pinfold drain main/n2`"
         cluster.terminate("n2")
         wait_until(lambda: remedy in cli("evict", "--tenant=t", "--timeout=500ms", code=None).err)
         age = read_gauge(cluster, "oldest_purge_seconds")
