@@ -63,7 +63,7 @@ class CachedCall:
             raise Uncacheable(f"with LongRoPE, only prompts of up to {limit} tokens are cached")
         fills_window = any(window <= width for window in self._format.windows.values())
         if any(self._prompt.paddings) and (fills_window or self._format.states):
-            raise Uncacheable("padded prompts need full attention in every layer")
+            raise Uncacheable("padded prompts need full attention, or must fit into each window")
 
     def _make_chain(self, tokens: list[int]) -> list[Key]:
         return chain_keys(
