@@ -18,6 +18,7 @@ ssd_hits        the CPU time of a hit from the host's own SSD (needs `make engin
 containers      loads of an engine in its own container, against a host process (needs root)
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
+deletions       a node's steps with 1,000 and with 100,000 deletions that its storage refuses
 cells           directory CPU of two cells against one
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
@@ -52,6 +53,7 @@ SECTIONS = (
     "containers",
     "usable_hits",
     "page_cost",
+    "deletions",
     "cells",
     "hot_chain",
     "slow_store",

@@ -8,11 +8,13 @@ A release always takes these steps in order:
 4. The copy's record is deleted, and `Freed` is reported.
 
 A failed release keeps its slots counted, is retried with exponential backoff, and is listed in each
-heartbeat.
+heartbeat. A medium has a limited number of running deletions and of retry timers. Its other
+releases wait in a queue, which advances with each success and each retry.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from itertools import zip_longest
 from typing import Final
 
@@ -34,6 +36,8 @@ from pinfold.core.node.state import (
     SPEC_CHARS_MAX,
     Copy,
     LocalMove,
+    Medium,
+    NodeState,
     OpKind,
     Place,
     ReleaseRetry,
@@ -53,6 +57,13 @@ from pinfold.core.reports import (
     StoreScanned,
     TierChanged,
 )
+
+RUNNING_DELETIONS_MAX: Final = 128
+"""Further deletions on one disk or shared store are queued, because its I/O may hang."""
+RETRY_TIMERS_MAX: Final = 32
+"""Further failed releases on one medium are queued, without a timer of their own."""
+STARTS_PER_SUCCESS: Final = 2
+"""The queued releases that each successful one starts, so that a recovered medium gains speed."""
 
 SCAN_REPORT_OBJECTS_MAX: Final = 2**16
 """Maximum objects per `StoreScanned` report, because the listing of a large store exceeds the
@@ -209,13 +220,42 @@ def release_retired_instances_not_in_use(ctx: StepContext, copy_id: CopyId) -> N
             and (copy_id, place.instance.tier) not in ctx.state.guard_counts
         ):
             copy = ctx.replace_copy_instance_in_tier(copy, evolve(place, stage=Stage.RELEASING))
-            submit_release(ctx, copy_id, place.instance)
+            if _can_start_release(ctx.state, (place.instance.tier, copy.store)):
+                submit_release(ctx, copy_id, place.instance)
+            else:
+                _queue_release(ctx.state, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
         ctx.delete_copy_record(copy_id)
         ctx.state.unreadable_since.pop(copy_id, None)
         ctx.state.recent_reads.pop(copy_id, None)
         if copy.free_ordered:
             ctx.queue_report_to_directory(Freed(copy_id), copy_id.shard)
+
+
+def _get_medium(state: NodeState, copy_id: CopyId, tier: Tier) -> Medium:
+    return tier, state.copies[copy_id].store
+
+
+def _can_start_release(state: NodeState, medium: Medium) -> bool:
+    tier, _ = medium
+    if tier < Tier.SSD or len(state.ops) < RUNNING_DELETIONS_MAX:
+        return True
+    releases = [op for op in state.ops.values() if op.kind is OpKind.RELEASE]
+    media = [_get_medium(state, op.copy, op.tier) for op in releases]
+    return media.count(medium) < RUNNING_DELETIONS_MAX
+
+
+def _queue_release(state: NodeState, instance: Instance) -> None:
+    state.queued_releases.setdefault((instance.tier, instance.place), deque()).append(instance)
+
+
+def _start_queued_release(ctx: StepContext, medium: Medium) -> None:
+    queue = ctx.state.queued_releases.get(medium)
+    if queue and _can_start_release(ctx.state, medium):
+        instance = queue.popleft()
+        if not queue:
+            del ctx.state.queued_releases[medium]
+        submit_release(ctx, instance.copy, instance)
 
 
 def submit_release(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
@@ -248,6 +288,9 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     release_retired_instances_not_in_use(ctx, op.copy)
     if state.unwritable_tiers:
         report_if_only_file_is_left(ctx, op.copy)
+    if state.queued_releases:
+        for _ in range(STARTS_PER_SUCCESS):
+            _start_queued_release(ctx, (op.tier, copy.store))
 
 
 def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
@@ -258,11 +301,18 @@ def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> Non
     if event.reason is Reason.LOST:
         on_instance_released(ctx, op, InstanceReleased(event.job, event.copy))
         return
+    state = ctx.state
     key = (op.copy, op.tier)
-    previous = ctx.state.release_retries.get(key)
+    previous = state.release_retries.get(key)
+    timers = [_get_medium(state, *other) for other in state.release_retries]
+    if previous is None and timers.count(_get_medium(state, *key)) >= RETRY_TIMERS_MAX:
+        place = find_instance_in_tier(state.copies[op.copy], op.tier)
+        assert place is not None
+        _queue_release(state, place.instance)
+        return
     tries = 1 if previous is None else previous.tries + 1
     delay = min(ctx.config.release_retry_ms << min(tries - 1, 20), ctx.config.release_retry_ms_max)
-    ctx.state.release_retries[key] = ReleaseRetry(ctx.now + delay, tries)
+    state.release_retries[key] = ReleaseRetry(ctx.now + delay, tries)
 
 
 def retry_releases(ctx: StepContext) -> None:
@@ -280,6 +330,8 @@ def retry_releases(ctx: StepContext) -> None:
             if place is not None:
                 ctx.state.release_retries[key] = evolve(retry, at=0)
                 submit_release(ctx, copy_id, place.instance)
+                # Files that can never be deleted must not hold up the others.
+                _start_queued_release(ctx, (tier, copy.store))
 
 
 def mark_copy_for_quarantine(ctx: StepContext, event: WriterUncertain) -> None:

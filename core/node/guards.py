@@ -247,6 +247,11 @@ def describe_overdue_and_failing_operations(
         if isinstance(tier, Tier)
     ]
     lines += [
+        f"{len(queue)} more releases in {store or tier.name} are waiting"
+        for (tier, store), queue in state.queued_releases.items()
+        if state.release_retries or tier in state.unwritable_tiers
+    ]
+    lines += [
         f"guard {guard.guard} on {guard.copy} by {guard.owner} for {now - guard.since} ms"
         for guard in state.guards.values()
         if guard.since <= cutoff

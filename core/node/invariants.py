@@ -55,10 +55,18 @@ def check_guard_counts(state: NodeState, _config: NodeConfig) -> None:
 def check_no_guarded_instance_is_released(state: NodeState, _config: NodeConfig) -> None:
     """USE-1: check that no guarded instance is being released.
 
-    Exactly the RELEASING instances must have a running or scheduled release, and a RETIRING
+    Exactly the RELEASING instances must have a running, queued or timed release, and a RETIRING
     instance must still be guarded.
     """
     releases = {(op.copy, op.tier) for op in state.ops.values() if op.kind is OpKind.RELEASE}
+    active = {
+        (tier, state.copies[copy].store)
+        for copy, tier in (*releases, *state.release_retries)
+        if copy in state.copies
+    }
+    for medium, queue in state.queued_releases.items():
+        _require(medium in active, "USE-1", f"nothing will start the queued releases of {medium}")
+        releases.update((instance.copy, instance.tier) for instance in queue)
     for copy in state.copies.values():
         for place in copy.places:
             key = (copy.id, place.instance.tier)

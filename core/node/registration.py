@@ -142,6 +142,9 @@ def switch_to_new_term_or_incarnation(
     if (term, incarnation) != (link.term, link.incarnation):
         ctx.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation, number=0)
         ctx.inventories_due[link.shard] = None
+        # The inventory lets the directory evict here, so it must first know what cannot be freed.
+        if ctx.state.unwritable_tiers or list_viewed_copies(ctx.state, link.shard):
+            ctx.heartbeat_due = True
 
 
 def on_heartbeat_ack(ctx: StepContext, event: HeartbeatSeen) -> None:

@@ -11,7 +11,7 @@ The state machine has no other state.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from enum import IntEnum
 from itertools import islice
 from typing import Final
@@ -429,6 +429,9 @@ class ReleaseRetry:
     tries: int
 
 
+Medium = tuple[Tier, NodeName]
+"""A local tier with the name "", or a shared store."""
+
 IdRange = tuple[CopyId, CopyId]
 """The copies of one shard that a pass has yet to visit: after the first ID, up to the second."""
 
@@ -577,6 +580,8 @@ class NodeState:
     """File tiers that refuse writes for now. Their copies are still read (see `writability.py`)."""
     unwritten: OrderedDict[CopyId, None] = soft(OrderedDict)
     """With `write_behind`, the verified copies without a complete file, newest last."""
+    queued_releases: dict[Medium, deque[Instance]] = soft(dict)
+    """The releases that neither run nor have a retry timer, oldest first. No step visits them."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""

@@ -33,6 +33,8 @@ def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
     waiting = [op.copy for op in state.ops.values()] + [copy for copy, _ in state.release_retries]
     for copy in dict.fromkeys(waiting):
         report_if_only_file_is_left(ctx, copy)
+    if state.queued_releases:  # too many for one step, so an inventory reports their tiers
+        ctx.inventories_due = dict.fromkeys(state.links)
 
 
 def _retry_releases_soon(ctx: StepContext) -> None:

@@ -170,8 +170,12 @@ def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
 
 def _has_news_about_space(step: NodeStep) -> bool:
     before, after = step.before, step.after
+    old = step.old_link
+    has_rejoined = (old.term, old.incarnation) != (step.link.term, step.link.incarnation)
+    has_stuck_space = bool(after.unwritable_tiers) or any(g.is_view for g in after.guards.values())
     return (
-        before.shortfall != after.shortfall
+        (has_rejoined and has_stuck_space)
+        or before.shortfall != after.shortfall
         or before.lost_tiers != after.lost_tiers
         or before.unwritable_tiers != after.unwritable_tiers
         or SpaceRequest(*after.eviction_request).id > SpaceRequest(*before.eviction_request).id
@@ -203,6 +207,9 @@ def _is_inventory_due(step: NodeStep) -> bool:
             return old.inventory_at <= step.now
         case orders.HeartbeatSeen():
             return event.inventory and not old.sending and (event.term, event.incarnation) == stamp
+        case events.WritabilityChanged():
+            has_failed = len(step.after.unwritable_tiers) > len(step.before.unwritable_tiers)
+            return has_failed and bool(step.before.queued_releases)
         case events.InstanceFound() | events.InstanceUnread():
             return step.before.copies != step.after.copies
     return type(step.order) is orders.Identify

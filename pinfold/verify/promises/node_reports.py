@@ -77,6 +77,8 @@ def check_heartbeat_lists_stuck_work(step: NodeStep) -> None:
     overdue = [each for each in running if each.since + step.config.guard_stuck_ms <= step.now]
     unreadable = state.unreadable_since.keys() & set(Tier)
     count = len(overdue) + len(state.release_retries) + len(unreadable)
+    for tier, _ in state.queued_releases:
+        count += bool(state.release_retries) or tier in state.unwritable_tiers
     require(
         len(lines) == min(count, step.config.stuck_max), "QUERY-2", "{} are not {}", lines, count
     )

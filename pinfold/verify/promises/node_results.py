@@ -145,6 +145,8 @@ def check_failed_release_is_retried(step: NodeStep) -> None:
     if op and op.kind is OpKind.RELEASE and op.copy in step.before.copies:
         is_gone = step.failure in (None, Reason.LOST)
         is_retried = (op.copy, op.tier) in step.after.release_retries
+        queued = [each for queue in step.after.queued_releases.values() for each in queue]
+        is_retried |= any((each.copy, each.tier) == (op.copy, op.tier) for each in queued)
         require(
             is_retried != is_gone, "CAP-1", "{} leaves {}", step.event, step.after.release_retries
         )

@@ -1,5 +1,6 @@
 """A node's dispatch, order fencing, timers, startup and sizing."""
 
+from collections import deque
 from typing import Any
 
 import attrs
@@ -180,6 +181,7 @@ def test_state_copy_is_equal_and_shares_no_container():
     ctx = make_context()
     add_copy(ctx, C1, {SSD: SPARE, DRAM: VERIFIED})
     state = evolve(ctx.state, flush_queue=[C1], lost_tiers=(HBM,), next_id=5, started=True)
+    state.queued_releases[SSD, ""] = deque([state.copies[C1].places[0].instance])
     for number, field in enumerate(attrs.fields(NodeState)):
         if getattr(state, field.name) == {}:
             getattr(state, field.name)[C1] = number
