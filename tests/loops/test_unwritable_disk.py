@@ -8,7 +8,7 @@ from pinfold.core.client.calls import Do, Done, PutGroup
 from pinfold.core.directory.invariants import check_all
 from pinfold.core.effects import CloneInstance, ListStore, LoadBlocks, VerifyInstance
 from pinfold.core.events import WorkFailed
-from pinfold.core.ids import Reason, Tier, group_id
+from pinfold.core.ids import SLOT_BYTES, Reason, Tier, group_id
 from pinfold.loops.node.health import DISK, HUNG_MS
 from pinfold.verify.simulator.config import STORE
 from tests.loops.test_slow_storage import Cluster
@@ -172,3 +172,43 @@ def test_put_that_prefers_the_disk_succeeds_before_the_fault_is_detected(nodes):
     refuse_writes(cluster, DISK, spares_probes=True)
     keys = cluster.put(cluster.make_prompt(1), tier=Tier.SSD)
     assert cluster.load(keys) == 1
+
+
+def test_learned_lifetimes_do_not_keep_new_prompts_out_of_memory():
+    cluster = Cluster(nodes=1, dram=DRAM, ssd=SSD, spill=False)
+    fill(cluster, 16)
+    access = cluster.state.usage.access
+    for group, stats in access.items():
+        access[group] = stats._replace(value=stats.value + SSD, reuse_bonus=SSD)
+        cluster.state.ranking.invalidate(group)
+    refuse_writes(cluster, DISK)
+    offer_prompts(cluster, 1_000)
+    assert all(cluster.load(keys) == 4 for keys in fill(cluster, 4))
+
+
+def start_with_stranded_children():
+    """Return a cluster whose memory is nearly full of parents, and the chains that they begin."""
+    cluster = Cluster(nodes=1, dram=DRAM, ssd=SSD, spill=False)
+    chains = [cluster.make_prompt(2) for _ in range(DRAM - 4)]
+    for keys in chains:
+        cluster.put(keys[:1])
+        cluster.put(keys, start=1, tier=Tier.SSD)
+    refuse_writes(cluster, DISK)
+    cluster.put(cluster.make_prompt(1), tier=Tier.SSD)
+    cluster.advance(1_000)
+    return cluster, chains
+
+
+def test_stranded_children_do_not_keep_their_parents_in_memory():
+    cluster, _ = start_with_stranded_children()
+    assert all(cluster.load(keys) == 4 for keys in fill(cluster, 4))
+    check_all(cluster.state, cluster.config)
+
+
+def test_quota_evicts_a_stranded_child_before_its_parent():
+    cluster, chains = start_with_stranded_children()
+    limits = commands.SetLimits(chains[0][0].tenant, quota_bytes=(DRAM + 1) * SLOT_BYTES)
+    cluster.run([Do(limits)])
+    cluster.advance(1_000)
+    assert {cluster.find(keys) for keys in chains} >= {0, 2}
+    assert not cluster.state.chains.unreachable

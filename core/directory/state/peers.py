@@ -68,7 +68,7 @@ class Membership(Part):
     numbers: dict[NodeName, int] = soft(dict)
     """The number of the last order sent to each node in this term."""
     shrunk: dict[NodeName, None] = soft(dict)
-    """Nodes and stores that came back with less capacity than their recorded copies need."""
+    """Nodes and stores whose recorded copies have exceeded their configured capacity."""
     expiring_nodes: dict[NodeName, CopyId] = soft(dict)
     """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
     Each `Tick` processes one batch.

@@ -203,6 +203,8 @@ class StrandedCopies(UpdatedInPlace):
     """The slots of the FREEING copies among them."""
     after: CopyId | None = NO_COPY
     """The last copy that the pass over the node's copies has examined, or None after the pass."""
+    in_memory: dict[CopyId, None] = soft(dict)
+    """The node's other copies."""
 
 
 @define
@@ -212,6 +214,10 @@ class StuckSpace(Part):
     viewed: dict[NodeName, dict[CopyId, None]] = soft(dict)
     """Each node's last `Heartbeat.viewed`, unless it was empty."""
     stranded: dict[NodeName, StrandedCopies] = soft(dict)
+    stranded_children: dict[GroupId, dict[GroupId, None]] = index(
+        dict, Trait.LARGE, Trait.CUSTOM_CHECK
+    )
+    """Per chunk, its children that no eviction for space can remove, because they are stranded."""
     stuck_freeing: dict[NodeName, int] = soft(dict)
     """Per node, at most how many FREEING slots an abandoned transfer may still be using."""
 

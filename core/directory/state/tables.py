@@ -164,10 +164,12 @@ class DirectoryState:
     """The pending deadlines and background work of each group that has any.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
-    with a deadline. The next eight fields are indexes over this table.
+    with a deadline. The next nine fields are indexes over this table.
     """
     timed: dict[int, dict[CopyId, GroupId]] = index(dict, Trait.LARGE_VALUES)
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
+    deadlines: list[int] = index(list)
+    """The keys of `timed`, sorted. A stopped node adds one for each batch of its copies."""
     coming: dict[NodeName, int] = index(dict)
     """The number of INCOMING copies at each location."""
     loading: dict[NodeName, int] = index(dict)

@@ -12,6 +12,8 @@ from pinfold.core.directory.state import Copy, DirectoryState, Group, Node
 from pinfold.core.events import Tick
 from pinfold.core.ids import LOCAL, WRITING, NodeName, Tier
 from pinfold.verify.promises.records import (
+    count_slots_outside_watermarks,
+    count_undeletable_slots,
     count_unfreed_slots,
     count_withheld_slots,
     find_copy,
@@ -265,10 +267,10 @@ def check_put_evicts_no_more_than_needed(step: Step) -> None:
     if not copies or len(copies) != len(victims) or step.is_near_copy_limit(state, copies[0].node):
         return
     node = copies[0].node
-    if node in state.stuck_space.stranded:  # the watermarks apply to its memory alone
-        return
-    capacity = step.find_capacity(state, node)
+    stranded = count_slots_outside_watermarks(state, node)
+    capacity = step.find_capacity(state, node) - stranded
     taken = count_unfreed_slots(state, node) + spec.slots
+    taken += count_undeletable_slots(state, node) - stranded
     if state.membership.links[node].symptoms:  # a hung transfer can keep freed slots in use
         taken += state.stuck_space.stuck_freeing.get(node, 0)
     taken += state.membership.links[node].stalled  # so can a stalled client

@@ -22,6 +22,7 @@ from pinfold.core.ids import (
     NodeName,
 )
 from pinfold.verify.promises.records import (
+    count_slots_outside_watermarks,
     find_owner,
     get_group_of,
     is_held,
@@ -227,14 +228,12 @@ def check_no_tick_without_work(step: Step) -> None:
 
 def _may_be_above_watermark(step: Step, copy: Copy) -> bool:
     state = step.after
-    if (
-        copy.store
-        or step.is_near_copy_limit(state, copy.node)
-        or copy.node in state.stuck_space.stranded
-    ):
+    if copy.store or step.is_near_copy_limit(state, copy.node):
         return True
     high = min(step.config.high, SPILL_HIGH) if step.config.spill else step.config.high
-    return state.used[copy.node] * 1000 > high * step.find_capacity(state, copy.node)
+    stranded = count_slots_outside_watermarks(state, copy.node)
+    capacity = step.find_capacity(state, copy.node) - stranded
+    return (state.used[copy.node] - stranded) * 1000 > high * capacity
 
 
 def _has_work(step: Step) -> bool:

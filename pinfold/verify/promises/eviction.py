@@ -73,6 +73,17 @@ def check_stranded_copy_is_not_evicted(step: Step) -> None:
             require(not is_on_disk, "EVICT-1", "evicting {} frees no space", copy.id)
 
 
+@on_change()
+def check_eviction_waits_for_tiers(step: Step) -> None:
+    """EVICT-1: no copy is evicted for space before its node has reported in this term."""
+    for victim in _list_evicted_for_space(step):
+        nodes = [copy.node for copy in step.before.copies[victim.id]]
+        states = step.before, step.after
+        is_known = any(records.may_evict_at(state, node) for state in states for node in nodes)
+        is_allowed = is_known or _may_evict_for_other_limit(step)
+        require(is_allowed, "EVICT-1", "{} lose a copy whose tier is unknown", nodes)
+
+
 def _list_evicted_for_space(step: Step) -> list[Group]:
     if step.session:
         return []
@@ -120,8 +131,10 @@ def check_eviction_stops_at_low_watermark(step: Step) -> None:
     victims = _list_evicted_for_space(step)
     for node in _list_nodes_short_of_slots(step, victims):
         low = min(step.config.low, SPILL_LOW) if step.config.spill else step.config.low
-        low_slots = low * step.find_capacity(step.after, node) // 1000
+        stranded = records.count_slots_outside_watermarks(step.after, node)
+        low_slots = low * (step.find_capacity(step.after, node) - stranded) // 1000
         staying = count_unfreed_slots(step.after, node)
+        staying += records.count_undeletable_slots(step.after, node) - stranded
         # A stalled client keeps freed slots in use.
         staying += min(get_link(step.after, node).stalled, step.after.freeing.get(node, 0))
         largest = max(victim.spec.slots for victim in victims)
@@ -166,9 +179,11 @@ def _is_limited_by_slots(step: Step, node: NodeName) -> bool:
     before, after = step.before, step.after
     if step.is_near_copy_limit(before, node) or step.is_near_copy_limit(after, node):
         return False
-    if node in before.stuck_space.stranded or node in after.stuck_space.stranded:
-        return False
-    return after.nodes[node].alive and not get_link(after, node).symptoms
+    # A hung transfer with a store keeps freed slots in use.
+    has_failing_store = any(
+        each.part is reports.Part.STORE for each in get_link(after, node).symptoms
+    )
+    return after.nodes[node].alive and not has_failing_store
 
 
 def _may_evict_for_other_limit(step: Step) -> bool:
@@ -287,6 +302,7 @@ def check_shrunk_location_is_evicted(step: Step) -> None:
             is_over = copy.node in state.membership.shrunk and staying > step.find_capacity(
                 state, copy.node
             )
+            is_over &= records.may_evict_at(state, copy.node)
             require(not is_over, "CAP-2", "{} stays above its capacity", copy.node)
 
 

@@ -17,9 +17,11 @@ from pinfold.verify.promises.records import (
     is_awaited,
     is_readable,
     is_spared,
+    is_stranded,
     list_copies_at,
     list_differing_fields,
     list_wrong_fields,
+    may_evict_at,
 )
 from pinfold.verify.promises.rules import RuleSet, require
 from pinfold.verify.promises.step import Step, on_node_message
@@ -75,7 +77,7 @@ def check_flush_gets_its_space(step: Step) -> None:
     for copy in list_copies_at(step.before, step.event.node):
         group = get_group_of(step.before, copy)
         is_owner = copy.role is AUTHORITATIVE and not copy.absent
-        is_owner = is_owner and copy.node not in step.after.stuck_space.stranded
+        is_owner = is_owner and not is_stranded(step.after, copy)
         if is_owner and group.state is LOCAL and not is_spared(step.after, group.id):
             require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
 
@@ -96,7 +98,10 @@ def check_flush_evicts_no_more_than_asked(step: Step) -> None:
 
 def _is_new_flush_request(step: Step) -> bool:
     link = get_link(step.before, step.event.node)
-    return link.ready and SpaceRequest(*step.event.evict).id > SpaceGrant(*link.evicted).request
+    return (
+        may_evict_at(step.after, step.event.node)
+        and SpaceRequest(*step.event.evict).id > SpaceGrant(*link.evicted).request
+    )
 
 
 def _list_evicted_copies(step: Step) -> list[Copy]:

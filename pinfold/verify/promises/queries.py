@@ -14,6 +14,7 @@ from pinfold.core.reports import Part
 from pinfold.verify.promises.records import (
     FORGOTTEN,
     RECORD_TABLES,
+    count_node_slots,
     count_withheld_slots,
     find_owner,
     get_link,
@@ -228,7 +229,7 @@ def check_status_describes_nodes(step: Step) -> None:
             stopped=not node.alive and (node.stopped or node.retired or is_drained),
             missing=not (node.alive or node.retired),
             store=False,
-            capacity=node.capacity,
+            capacity=count_node_slots(state, node.name),
             quarantined=count_withheld_slots(state, node.name),
             tiers=link.tiers,
             stuck=() if step.tenant else link.stuck,

@@ -130,8 +130,24 @@ def count_withheld_slots(state: DirectoryState, name: NodeName) -> int:
     disk = state.stuck_space.stranded.get(name)
     if disk is None or disk.after is not None:
         return reported
-    usable = disk.memory_slots + count_stranded_slots(state, name)
-    return max(reported, state.nodes[name].capacity - usable)
+    usable = _count_usable_slots(state, name, disk.memory_slots)
+    return max(0, state.nodes[name].capacity - usable)
+
+
+def count_node_slots(state: DirectoryState, name: NodeName) -> int:
+    """Return a node's capacity. Its stranded copies never take away from its memory."""
+    disk = state.stuck_space.stranded.get(name)
+    if disk is None or disk.after is not None:
+        return state.nodes[name].capacity
+    return max(state.nodes[name].capacity, _count_usable_slots(state, name, disk.memory_slots))
+
+
+def _count_usable_slots(state: DirectoryState, name: NodeName, memory_slots: int) -> int:
+    """Return a node's stranded slots, and the memory that no unrecorded copy has stalled."""
+    freeing = [copy for copy in list_copies_at(state, name) if copy.role is FREEING]
+    recorded = sum(copy.slots for copy in freeing if not is_stranded(state, copy))
+    unrecorded = max(0, get_link(state, name).stalled - recorded)
+    return count_stranded_slots(state, name) + max(0, memory_slots - unrecorded)
 
 
 def is_stranded(state: DirectoryState, copy: Copy) -> bool:
@@ -142,6 +158,28 @@ def is_stranded(state: DirectoryState, copy: Copy) -> bool:
 
 def count_stranded_slots(state: DirectoryState, name: NodeName) -> int:
     return sum(copy.slots for copy in list_copies_at(state, name) if is_stranded(state, copy))
+
+
+def count_slots_outside_watermarks(state: DirectoryState, name: NodeName) -> int:
+    """Return a node's stranded slots once all are known. Its watermarks apply to the rest."""
+    return 0 if _is_disk_being_examined(state, name) else count_stranded_slots(state, name)
+
+
+def count_undeletable_slots(state: DirectoryState, name: NodeName) -> int:
+    """Return the slots of the copies that are evicted, but stay on a disk that refuses writes."""
+    freeing = [copy for copy in list_copies_at(state, name) if copy.role is FREEING]
+    return sum(copy.slots for copy in freeing if is_stranded(state, copy))
+
+
+def _is_disk_being_examined(state: DirectoryState, name: NodeName) -> bool:
+    disk = state.stuck_space.stranded.get(name)
+    return disk is not None and disk.after is not None
+
+
+def may_evict_at(state: DirectoryState, location: NodeName) -> bool:
+    """Return whether the directory has learned the tier of each copy at a node or store."""
+    has_reported = location not in state.nodes or get_link(state, location).ready
+    return has_reported and not _is_disk_being_examined(state, location)
 
 
 def is_stopping(link: NodeLink) -> bool:

@@ -15,7 +15,7 @@ from pinfold.core.effects import Ready
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import INCOMING, SLOT_BYTES, CopyId, GroupId, NodeName
-from pinfold.verify.promises.records import count_withheld_slots
+from pinfold.verify.promises.records import count_node_slots, count_withheld_slots
 from pinfold.verify.promises.rules import RuleSet
 from pinfold.verify.reference.view import is_conflict
 
@@ -155,8 +155,8 @@ class Step:
 
     def find_capacity(self, state: DirectoryState, location: NodeName) -> int:
         """Return the usable slots of a node or store. Its limit on copies is not considered."""
-        if node := state.nodes.get(location):
-            return max(0, node.capacity - count_withheld_slots(state, location))
+        if location in state.nodes:
+            return max(0, count_node_slots(state, location) - count_withheld_slots(state, location))
         return sum(store.capacity for store in self.config.stores if store.name == location)
 
     def is_near_copy_limit(self, state: DirectoryState, location: NodeName) -> bool:

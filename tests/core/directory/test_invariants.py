@@ -254,6 +254,12 @@ CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = 
         "loader.transfer_windows",
         lambda w: w.state.loader.resize_window(NodeName("n9"), 2),
     ),
+    "a deadline without a tick": ("DUR-1", "deadlines", lambda w: w.state.deadlines.clear()),
+    "a stranded child on a working disk": (
+        "CAP-1",
+        "stranded children",
+        lambda w: w.state.stuck_space.stranded_children.update({A: {A: None}}),
+    ),
     "a due that nobody looks at": ("DUR-1", "timed", lambda w: w.state.timed.clear()),
     "a reachable group counted as unreachable": (
         "CHAIN-1",

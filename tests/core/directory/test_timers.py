@@ -252,7 +252,7 @@ def test_unreachable_node_without_copies_is_forgotten() -> None:
         ({}, 5_000),
         ({"session_due": {}}, 1_000),
         ({"node_due": {N1: NOW + 7}}, 7),
-        ({"timed": {NOW + 7: {}}}, 7),
+        ({"deadlines": [NOW + 7, NOW + 9]}, 7),
         ({"waiters": {1: WAITER}}, 7),
         ({"deferred": {1: DeferredCommands((), (), "", NOW + 7, ())}}, 7),
         ({"eviction_order": {EXPIRY: [[(NOW + 7, 1, G)]]}}, 7),
