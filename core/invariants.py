@@ -89,6 +89,9 @@ _STATEMENTS: Final = {
     "CALL-4": "a call ends by its deadline, and times out no earlier",
     "CALL-5": "without faults, a call that has nothing to wait for takes no virtual time",
     "CALL-6": "run=N keeps every key and promised copy that run=1 keeps",
+    "CALL-7": "a success that is reported during a fault is true of the nodes' tiers",
+    "CALL-8": "a read-only disk keeps its hits, and memory goes on caching",
+    "CALL-9": "a node's work on a failed disk does not grow with the deletions that wait",
     "LIN-1": "changes are linearizable per group",
 }
 _DIRECTORY_CHECKS: Final = (

@@ -18,7 +18,7 @@ Killers:
   must be in one file.
 - `world NAME`, `swarm SEED`: One world or seed.
 - `workload NAME`: 12 seeds of a dense simulator workload in `tests/mutants/workloads.py`.
-- `mixed`, `brief swarm`: Short runs of that simulator profile, from seed 0.
+- `mixed`, `calls`, `brief swarm`: Short runs of that simulator profile, from seed 0.
 - `proof CONTRACT`: One obligation of `make prove`.
 """
 

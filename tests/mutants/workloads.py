@@ -144,6 +144,11 @@ WORKLOADS: dict[str, tuple[dict[Any, int], dict[str, Any]]] = {
         },
         {"balance_mib_per_s": 1, "dram": 8, "ssd": 8},
     ),
+    "unwritable": (
+        {fault_actions.make_disk_or_shared_store_read_only: 3, calls.PutGroup: 24}
+        | {fault_actions.crash_directory: 1, fault_actions.stop_node: 1, calls.GetGroup: 6},
+        {"spread": 30, "nodes": 1, "dram": 6, "ssd": 8, "with_store": False},
+    ),
     "commits": ({fault_actions.inject_commit_fault: 4}, {}),
     "rollbacks": (
         {fault_actions.roll_back: 2, fault_actions.stop_node: 2},
@@ -159,6 +164,10 @@ POOLS: dict[tuple[str, Any], dict[str, range]] = {
     ("stores", fault_actions.unmount_disk_or_shared_store): {
         "tier": range(2, 3),
         "length": range(5, 8),
+    },
+    ("unwritable", fault_actions.make_disk_or_shared_store_read_only): {
+        "tier": range(1, 2),
+        "length": range(6, 8),
     },
     ("purges", fault_actions.crash_node): {"length": range(6, 8)},
     ("replicas", actions.put_group): {"place": range(1, 2), "flag": range(1)},

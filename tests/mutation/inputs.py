@@ -19,9 +19,9 @@ TIMED_OUT = "timed out"
 PARTIAL = "partial"
 """A world passed, but its search ended at the limit on states."""
 CHECKERS = "checkers"
-SEEDS = {"workload": 12, "mixed": 40, "brief swarm": 1_000}
+SEEDS = {"workload": 12, "mixed": 40, "calls": 200, "brief swarm": 1_000}
 """The number of seeds in each family of simulated runs."""
-STEPS = {"mixed": 150, "brief swarm": 40}
+STEPS = {"mixed": 150, "calls": 30, "brief swarm": 40}
 PROOF_CPU_S = 75.0
 
 

@@ -99,6 +99,7 @@ def test_default_length_is_that_of_the_swarms_executions() -> None:
         (["--history", "h"], "the profile calls has no --history"),
         (["--faults", __file__], "the profile calls has no --faults"),
         (["--actions", '[["put", [1]]]'], "a name among store_chain"),
+        (["--actions", '[["drain", [1]], ["stop_node", [1]]]'], "stop_node needs full nodes"),
         (["--actions", '[["drain", [-1]]]'], "dice from 0 to"),
         (["--actions", '[["drain", [1.0]]]'], "dice from 0 to"),
     ],

@@ -7,7 +7,15 @@ from itertools import zip_longest
 
 from attrs import define
 
-from pinfold.verify.simulator.calls.execution import DICE, STEPS, Execution, draw_execution
+from pinfold.verify.simulator.calls import routine
+from pinfold.verify.simulator.calls.execution import (
+    DICE,
+    STEPS,
+    Execution,
+    draw_execution,
+    draw_routine_script,
+)
+from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.run import BadLine, Step, name_error_kind, shrink_failure
 
 
@@ -30,11 +38,20 @@ def list_actions(execution: Execution) -> list[Step]:
 
 
 def make_execution(seed: int, actions: Sequence[Step]) -> Execution:
+    on_full_nodes = [name for name, _ in actions if STEPS[name] in routine.WEIGHTS]
+    if 0 < len(on_full_nodes) < len(actions):
+        names = ", ".join(step.__name__ for step in routine.WEIGHTS)
+        raise BadLine(f"{on_full_nodes[0]} needs full nodes, so all steps must be among {names}")
     return Execution(seed, [(STEPS[name], dice) for name, (dice,) in actions])
 
 
 def draw_profile_execution(seed: int, length: int) -> Execution:
-    """Return a seed's execution in the profile `calls`. Two seeds in three have streams."""
+    """Return a seed's execution in the profile `calls`.
+
+    One seed in four has full nodes. Of the others, two in three have streams.
+    """
+    if seed % 4 == 3:
+        return Execution(seed, draw_routine_script(Rng(seed), length))
     return draw_execution(seed, length, has_streams=seed % 3 > 0)
 
 

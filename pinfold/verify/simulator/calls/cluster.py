@@ -17,7 +17,7 @@ from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NodeName, Tier
+from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig, Member
 from pinfold.loops.client.future import CallFuture
@@ -109,10 +109,14 @@ class VirtualCluster(EmbeddedCluster):
         """The calls whose callers cancel them just as their results arrive."""
         self._deliveries = 0
         self._damaged_link = ("", "")
-        self._disks: dict[str, SimTier] = {}
+        self.disks: dict[str, SimTier] = {}
         self._write_monitors: dict[str, WriteMonitor] = {}
+        super().__init__(self._draw_config(rng))
+        self.settle()
+
+    def _draw_config(self, rng: Rng) -> EmbeddedConfig:
         directory = DirectoryConfig((StoreSpec(NodeName(STORE), SLOTS),), eviction="ttl")
-        config = EmbeddedConfig(
+        return EmbeddedConfig(
             NODES,
             tuple((tier, SLOTS) for tier in (Tier.HBM, Tier.DRAM, Tier.SSD)),
             group_slots=rng.mostly(64, 9),
@@ -123,12 +127,10 @@ class VirtualCluster(EmbeddedCluster):
             with_bytes=True,
             checks=False,
         )
-        super().__init__(config)
-        self.settle()
 
     def _make_storage_executor(self, name: str) -> InlineExecutor:
-        self._disks[name] = SimTier(self.counts, {})
-        tiers = {Tier.HBM: MemoryTier(), Tier.DRAM: MemoryTier(), Tier.SSD: self._disks[name]}
+        self.disks[name] = SimTier(self.counts, {})
+        tiers = {Tier.HBM: MemoryTier(), Tier.DRAM: MemoryTier(), Tier.SSD: self.disks[name]}
         self._tiers_of = lambda _: tiers
         self._write_monitors.pop(f"node/{name}", None)
         return super()._make_storage_executor(name)
@@ -254,12 +256,15 @@ class VirtualCluster(EmbeddedCluster):
         if delivery.target in self._clients:
             self._clients[delivery.target].inbox.append((delivery.source, message))
         else:
-            self._step_state_machine(self.members[delivery.target], message)
+            self._deliver_to_server(delivery.source, delivery.target, message)
         self._deliveries += 1
         for due, action in self._interrupts:
             if due == self._deliveries:
                 action()
         return True
+
+    def _deliver_to_server(self, source: Peer, target: str, message: Any) -> None:
+        self._step_state_machine(self.members[target], message)
 
     def _iter_scheduled_times(self) -> Iterator[int]:
         yield from super()._iter_scheduled_times()
@@ -315,7 +320,7 @@ class VirtualCluster(EmbeddedCluster):
 
     def _set_read_only(self, names: Sequence[str], is_read_only: bool) -> None:
         for name in names:
-            self._disks[name].is_read_only = is_read_only
+            self.disks[name].is_read_only = is_read_only
 
     def _restart_directory(self) -> None:
         self.crash_directory()

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 from unittest.mock import patch
 
 from attrs import define, field
@@ -13,6 +13,7 @@ from pinfold.client import batches
 from pinfold.core.client import rpc
 from pinfold.loops.client import windows
 from pinfold.verify.reference.view import require
+from pinfold.verify.simulator.calls import routine
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.cluster import VirtualCluster
 from pinfold.verify.simulator.calls.model import CallModel, Fault
@@ -25,7 +26,9 @@ from pinfold.verify.simulator.trace import Trace
 ACTIONS_PER_EXECUTION: Final = 125
 DICE: Final = range(2**32)
 STEPS_PER_HANG: Final = 15
-Script = Sequence[tuple[Step, int]]
+AnyStep = Callable[[Any, Rng, str], None]
+"""A `Step` or a `RoutineStep`."""
+Script = Sequence[tuple[AnyStep, int]]
 
 
 def use_streams(callers: Callers, rng: Rng, *_: object) -> None:
@@ -42,8 +45,8 @@ def hang_streams(callers: Callers, *_: object) -> None:
     callers.model.faults.append(Fault.DELAY)
 
 
-STEPS: Final[dict[str, Step]] = {
-    step.__name__: step for step in (*WEIGHTS, use_streams, hang_streams)
+STEPS: Final[dict[str, AnyStep]] = {
+    step.__name__: step for step in (*WEIGHTS, use_streams, hang_streams, *routine.WEIGHTS)
 }
 """The steps of a virtual cluster, by their names in `--actions` and in scenario files."""
 
@@ -61,6 +64,17 @@ def draw_script_with_streams(rng: Rng, length: int) -> Script:
     for step, dice in draw_script(rng, length - 1):
         script.append((hang_streams if rng.one_in(STEPS_PER_HANG) else step, dice))
     return script
+
+
+def draw_routine_script(rng: Rng, length: int) -> Script:
+    """Return steps for full nodes. A disk fails early, before a purge can empty it."""
+    table = [step for step, weight in routine.WEIGHTS.items() for _ in range(weight)]
+    steps: list[AnyStep] = [
+        rng.pick((routine.ask_old_documents, routine.ask_new_documents)),
+        routine.break_disks,
+    ]
+    steps += [rng.pick(table) for _ in range(length)]
+    return [(step, rng.pick(DICE)) for step in steps[:length]]
 
 
 @contextmanager
@@ -116,7 +130,10 @@ class Execution:
         """Run the script. One seed in four loses no node, has no quota, and runs it with `run=1`
         too.
         """
-        if self.seed % 4:
+        if any(step in routine.WEIGHTS for step, _ in self.script):
+            with routine.start_operators(self.seed, self.trace) as operators:
+                self._run_steps(operators, routine.run_routine_step)
+        elif self.seed % 4:
             self._run_script()
         else:
             with_runs = self._run_script(may_lose_data=False)
@@ -125,19 +142,24 @@ class Execution:
 
     def _run_script(self, **options: bool) -> CallModel:
         with start_callers(self.seed, self.trace, **options) as callers:
-            assert isinstance(callers.cluster, VirtualCluster)
-            self.clusters.append(callers.cluster)
-            self.log = callers.log
-            self.log_by_step = []
-            for step, dice in self.script:
-                self._run_step(callers, step, dice)
+            self._run_steps(callers, run_step)
         return callers.model
 
-    def _run_step(self, callers: Callers, step: Step, dice: int) -> None:
+    def _run_steps(self, callers: Callers, run: Callable[[Any, AnyStep, int], None]) -> None:
+        assert isinstance(callers.cluster, VirtualCluster)
+        self.clusters.append(callers.cluster)
+        self.log = callers.log
+        self.log_by_step = []
+        for step, dice in self.script:
+            with self._record_step(callers, step, dice):
+                run(callers, step, dice)
+
+    @contextmanager
+    def _record_step(self, callers: Callers, step: AnyStep, dice: int) -> Iterator[None]:
         self._record(callers, "*", f"{step.__name__} {dice}")
         start = len(callers.log)
         try:
-            run_step(callers, step, dice)
+            yield
         finally:
             self.log_by_step.append(callers.log[start:])
             for line in callers.log[start:]:

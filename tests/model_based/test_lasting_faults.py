@@ -1,0 +1,74 @@
+"""Pairs of a lasting fault and routine work, under the call model's rules for full nodes."""
+
+from itertools import count
+
+import pytest
+
+from pinfold.core.errors import InvariantViolation
+from pinfold.verify.simulator.calls import routine
+from pinfold.verify.simulator.calls.full_cluster import MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.config import Rng
+
+
+def find_seed(nodes, reserve):
+    """Return a seed whose nodes have the smaller disk."""
+    for seed in count():
+        config = FullCluster(Rng(seed)).config
+        _, disk_slots = config.tiers[-1]
+        if (len(config.nodes), config.group_slots, disk_slots) == (
+            nodes,
+            reserve,
+            2 * MEMORY_SLOTS,
+        ):
+            return seed
+    return None
+
+
+def make_read_only(operators, *_):
+    operators.cluster.disks["n1"].is_read_only = True
+
+
+def hang(operators, *_):
+    operators.cluster.disks["n1"].delay()
+
+
+def run_steps(steps, nodes=1, reserve=4):
+    with routine.start_operators(find_seed(nodes, reserve)) as operators:
+        for dice, step in enumerate(steps):
+            routine.run_routine_step(operators, step, dice)
+
+
+@pytest.mark.parametrize(
+    ("fault", "reserve"),
+    [(make_read_only, 4), (make_read_only, MEMORY_SLOTS), (hang, MEMORY_SLOTS)],
+)
+def test_only_node_serves_through_routine_work(fault, reserve):
+    work = [
+        *[routine.ask_new_documents] * 3,
+        *[routine.replace_directory] * 2,
+        routine.expire_node_leases,
+        routine.change_quota,
+        routine.purge_tenant,
+        routine.restart_node,
+        routine.ask_new_documents,
+    ]
+    run_steps([routine.ask_old_documents, fault, *work], reserve=reserve)
+
+
+@pytest.mark.parametrize("fault", [make_read_only, routine.stop_node])
+def test_moves_drains_and_purges_report_the_truth(fault):
+    work = [routine.move_document, routine.start_drain, routine.purge_tenant]
+    run_steps([fault, routine.ask_new_documents, *work], nodes=2)
+
+
+@pytest.mark.parametrize(
+    ("step", "message"),
+    [(routine.purge_tenant, "a complete purge leaves"), (routine.start_drain, "the drained node")],
+)
+def test_model_reports_a_disk_that_only_pretends_to_delete(monkeypatch, step, message):
+    def pretend(operators, *_):
+        for disk in operators.cluster.disks.values():
+            monkeypatch.setattr(disk, "release", lambda _: None)
+
+    with pytest.raises(InvariantViolation, match=message):
+        run_steps([pretend, step], nodes=2)
