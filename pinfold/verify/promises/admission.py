@@ -13,6 +13,7 @@ from pinfold.core.events import Tick
 from pinfold.core.ids import LOCAL, WRITING, NodeName, Tier
 from pinfold.verify.promises.records import (
     count_slots_outside_watermarks,
+    count_stranded_slots,
     count_undeletable_slots,
     count_unfreed_slots,
     count_withheld_slots,
@@ -390,7 +391,9 @@ def check_put_waits_until_deadline(step: Step) -> None:
     for node, slots in wait.claims:
         has_freed = before.copies_at.get(node, {}).keys() - after.copies_at.get(node, {})
         was_awaited = node in before.freeing and _lacks_slots(step, before, node, slots)
-        if was_awaited and not has_freed and after.nodes[node].alive:
+        # An evicted copy whose file is stranded frees its memory, but keeps its record.
+        has_grown = count_stranded_slots(after, node) > count_stranded_slots(before, node)
+        if was_awaited and not (has_freed or has_grown) and after.nodes[node].alive:
             require(wait.due <= step.now, "CAP-2", "a put stops waiting for {}", node)
             require(
                 node in after.admission.slow_to_free,

@@ -190,8 +190,9 @@ def check_full_location_starts_eviction(step: Step) -> None:
     """CAP-2: a new copy that takes its location above the high watermark asks for a tick."""
     if _writes_while_asleep(step) and _sleeps(step):
         for copy in _list_new_copies(step):
-            limit = step.config.high * step.find_capacity(step.after, copy.node)
-            staying = _count_settled_slots(step.after, copy.node)
+            stranded = count_slots_outside_watermarks(step.after, copy.node)
+            limit = step.config.high * (step.find_capacity(step.after, copy.node) - stranded)
+            staying = _count_settled_slots(step.after, copy.node) - stranded
             require(staying * 1000 <= limit, "CAP-2", "{} starts no eviction", copy.node)
 
 
