@@ -523,6 +523,7 @@ class World(Cluster):
         self.store_ms = self.store_hung_until = 0
         for disk in self.disks.values():  # also those of dead nodes
             disk.is_unmounted = False
+            disk.is_read_only = False
         for process in list(self.members.values()):
             process.outputs_until_crash = None
             process.clock.adjust(self.now, rate=1_000)
