@@ -12,6 +12,7 @@ from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from benchmarks.peers import NotInstalledError
 
 RELEASE = "0.7"
+ROUNDS = 5
 
 
 class Link(NamedTuple):
@@ -31,7 +32,7 @@ def compare_loads(link: Link, size: RunSize) -> tuple[float, float]:
     rates = []
     gains = []
     with start_probes(RELEASE, "sglang_loads_probe", str(link.round_trip_s)) as (ours, released):
-        for number in range(size.rounds):
+        for number in range(ROUNDS):
             order = (released, ours) if number % 2 else (ours, released)
             measured = {probe: probe(size.slice_s) for probe in order}
             rates.append(measured[ours])
@@ -43,8 +44,8 @@ def run(size: RunSize) -> SectionResult:
     rates = Table("One rank's loads", ("Path", "GB/s"), [])
     gains = Table(f"Rate relative to {RELEASE}", ("Path", "Ratio"), [], is_published=False)
     section = SectionResult(
-        "128 pages of 2.25 MiB per call, into SGLang's host pool, without an engine. Medians of "
-        f"{size.rounds} interleaved rounds.",
+        "Sustained loads of 128 pages of 2.25 MiB into SGLang's host pool, without an engine. "
+        f"Medians of {ROUNDS} interleaved rounds.",
         tables=[rates, gains],
     )
     for link in LINKS:

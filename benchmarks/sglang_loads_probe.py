@@ -23,6 +23,8 @@ PAGES = 128
 PAGE_TOKENS = 64
 HEAD_DIM = 1_536
 """Gives pages of 2.25 MiB."""
+WARM_UP_S = 1.5
+"""A kernel may keep all threads on one core until they have been busy for about a second."""
 DRAM_FLAG = "--dram=1280MiB"
 
 
@@ -61,6 +63,11 @@ def measure_gb_per_s(storage: Any, keys: list[str], seconds: float) -> float:
     return loaded_bytes / elapsed_s / 1e9
 
 
+def measure_round(storage: Any, keys: list[str], seconds: float) -> float:
+    measure_gb_per_s(storage, keys, WARM_UP_S)
+    return measure_gb_per_s(storage, keys, seconds)
+
+
 def main(round_trip_s: float) -> None:
     keys = [os.urandom(32).hex() for _ in range(PAGES)]
     with (
@@ -68,9 +75,9 @@ def main(round_trip_s: float) -> None:
         closing(build_storage(site)) as storage,
     ):
         assert all(storage.batch_set_v1(keys, torch.arange(PAGES * PAGE_TOKENS)))
-        measure_gb_per_s(storage, keys, seconds=1)  # opens the streams
+        measure_gb_per_s(storage, keys, WARM_UP_S)  # opens the streams
         assert storage._chunks.has_local_node() == (not round_trip_s)
-        answer_requests(partial(measure_gb_per_s, storage, keys))
+        answer_requests(partial(measure_round, storage, keys))
 
 
 if __name__ == "__main__":
