@@ -15,6 +15,7 @@ from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.engines.outage import is_unanswered
 from pinfold.loops.client.loop import CallFailed
 from pinfold.system.clock import monotonic
+from pinfold.system.gil import mark_thread_as_parallel
 
 BATCH_BYTES_MIN: Final = 4 * 2**20
 BATCH_BYTES_MAX: Final = 32 * 2**20
@@ -83,19 +84,22 @@ class Batcher:
     def __init__(self, threads: int, timeout_ms: int) -> None:
         self._threads = threads
         self._timeout_s = timeout_ms / 1_000
-        self._pool = ThreadPoolExecutor(threads, "pinfold-fetch")
+        self._pool = ThreadPoolExecutor(threads, "pinfold-fetch", mark_thread_as_parallel)
         self._silent_until_s: dict[str, float] = {}
         self._store_bytes = STORE_BYTES_MIN
         self._is_stopping = False
 
-    def load(self, shards: Sequence[ShardInfo], move: MoveBatch) -> list[bool]:
+    def load(
+        self, shards: Sequence[ShardInfo], move: MoveBatch, *, is_serial: bool = False
+    ) -> list[bool]:
         """Load shards on up to `threads` threads, and return which have arrived."""
+        threads = 1 if is_serial else self._threads
         load = _Transfer(shards, move, self._timeout_s)
         running: set[Future[None]] = set()
         try:
-            for batch in _split_load(shards, self._threads):
+            for batch in _split_load(shards, threads):
                 # Queue no more than can run, so that concurrent loads take turns.
-                if len(running) == self._threads:
+                if len(running) == threads:
                     running = _wait_for_any(running)
                 if load.is_stopped or self._is_stopping:
                     break

@@ -33,6 +33,7 @@ from pinfold.loops.client.loop import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 from pinfold.system.clock import monotonic, monotonic_ns
+from pinfold.system.gil import PARALLEL_BYTES_MIN
 
 T = TypeVar("T")
 LOOKUP_MS: Final = 1_000
@@ -471,18 +472,29 @@ class Chunks:
         `timeout_ms` if given. No buffer is written after this method returns.
         """
         targets = list(chunks)
-        # Each rank has a revision of its own.
+        routes = [self._known.get_route(group_id(key)) for key, _ in targets]
         shards = [
-            ShardInfo(_count_bytes(target), key.model_revision, self._find_source(key))
-            for key, target in targets
+            ShardInfo(
+                size_bytes=_count_bytes(target),
+                chain=key.model_revision,  # each rank has its own
+                source=describe_source(route) if route else UNKNOWN_SOURCE,
+            )
+            for (key, target), route in zip(targets, routes, strict=True)
         ]
         return self._batcher.load(
-            shards, lambda batch: self.load_batch([targets[index] for index in batch], timeout_ms)
+            shards,
+            lambda batch: self.load_batch([targets[index] for index in batch], timeout_ms),
+            is_serial=all(map(self._is_small_and_local, routes)),
         )
 
-    def _find_source(self, key: Key) -> str:
-        route = self._known.get_route(group_id(key))
-        return describe_source(route) if route else UNKNOWN_SOURCE
+    def _is_small_and_local(self, route: Route | None) -> bool:
+        """Return whether a load needs the GIL throughout, and never waits for a link or a disk."""
+        return (
+            route is not None
+            and route.size_bytes < route.blocks * PARALLEL_BYTES_MIN
+            and route.tier is Tier.DRAM
+            and route.address in self._cache._loop.shared_memory
+        )
 
     def load_batch(
         self, chunks: Iterable[tuple[Key, Any]], timeout_ms: int = 0

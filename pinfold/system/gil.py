@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from threading import local
 from typing import Final
 
 from pinfold.system.clock import perf_counter, thread_time
 
 PIECE_BYTES: Final = 2**20
+PARALLEL_BYTES_MIN: Final = 2**19
+"""Several threads process smaller blocks more slowly than one: they contend for the GIL."""
 _KEPT_BYTES_PER_S: Final = 2 * 10**9
 _SLOW_PIECES, _BUSY_INTERVALS = 3, 400
 """After this many slow pieces in a row, the GIL counts as busy for this many switch intervals."""
@@ -21,6 +24,18 @@ _SLOW_PIECES, _BUSY_INTERVALS = 3, 400
 class _Contention:
     slow_pieces = 0
     until_s = 0.0
+
+
+class _ThreadRole(local):
+    is_parallel = False
+
+
+_THIS_THREAD: Final = _ThreadRole()
+
+
+def mark_thread_as_parallel() -> None:
+    """Note that other threads do the same work, and go on while this one waits for the GIL."""
+    _THIS_THREAD.is_parallel = True
 
 
 def is_gil_contended() -> bool:
@@ -61,6 +76,8 @@ def should_keep_gil(size_bytes: int) -> bool:
     That is never so above 1 MB with the switch interval that the engine adapters set, and above
     10 MB with Python's default.
     """
+    if size_bytes >= PARALLEL_BYTES_MIN and _THIS_THREAD.is_parallel:
+        return False
     is_short = size_bytes <= sys.getswitchinterval() * _KEPT_BYTES_PER_S
     return is_short and (size_bytes < PIECE_BYTES or is_gil_contended())
 

@@ -2,12 +2,14 @@
 
 import os
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
 from pinfold import Key, Layout
 from pinfold.engines import batching
 from pinfold.engines.chunks import Chunks
+from pinfold.processes.cluster import LocalCluster
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.support.waiting import Stopwatch, wait_until
 
@@ -78,3 +80,19 @@ def test_hung_node_leaves_the_prefix_after_one_timeout(cluster, engine):
     for targets in requests:
         for key, is_early in zip(prompt, is_in_prefix, strict=True):
             assert targets[key] == (prompt[key] if is_early else [bytes(SHARD_BYTES)])
+
+
+@pytest.mark.parametrize(("block_bytes", "batches"), [(256 << 10, 1), (512 << 10, 4)])
+def test_small_blocks_in_shared_memory_load_on_one_thread(block_bytes, batches):
+    count = (16 << 20) // block_bytes
+    prompt = {
+        Key("t", "m", "r", Layout(), str(n), 1): [bytearray(block_bytes)] for n in range(count)
+    }
+    options = ClusterOptions(("n1",), values={"node.dram": "64MiB", "node.ssd": "0B"}, stores=())
+    with LocalCluster(options) as local, closing(Chunks(local.endpoint)) as chunks:
+        assert all(chunks.store(prompt.items()))
+        assert all(chunks.use(list(prompt)))
+        wait_until(chunks.has_local_node, "the memory is mapped")
+        chunks.load_batch = Mock(wraps=chunks.load_batch)
+        assert all(chunks.load(prompt.items()))
+        assert chunks.load_batch.call_count == batches

@@ -1,6 +1,7 @@
 """The pieces of a copy or hash, with and without a busy thread."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
@@ -22,3 +23,10 @@ def test_pieces_grow_beside_a_busy_thread_and_shards_release_the_gil(monkeypatch
     assert all(b"".join(map(data.__getitem__, each)) == data for each in splits)
     assert compute_checksums("xxh3", [data]) == (xxhash.xxh3_64_intdigest(data) & MASK_63,)
     assert [gil.should_keep_gil(size) for size in (MIB // 4, 4 * MIB)] == [True, False]
+
+
+def test_only_parallel_threads_release_the_gil_for_medium_blocks():
+    sizes = MIB // 4, MIB // 2
+    with ThreadPoolExecutor(1, initializer=gil.mark_thread_as_parallel) as pool:
+        assert list(pool.map(gil.should_keep_gil, sizes)) == [True, False]
+    assert list(map(gil.should_keep_gil, sizes)) == [True, True]
