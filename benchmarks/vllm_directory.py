@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import log_progress
-from pinfold.engines.transfer import loads
+from pinfold.engines import loads  # release 0.5 has only this path
 from pinfold.engines.vllm import worker
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.compatibility.releases import COMMITS, ROOT, extract_release, run_python
@@ -40,7 +40,8 @@ ATTEMPTS: Final = 3 * ROUNDS
 """A cache this small sometimes evicts a part of a conversation between its turns."""
 PAIRS: Final = 3
 CACHED_CONVERSATIONS: Final = 8
-STEP_TOKENS: Final = 2_048
+STEP_TOKENS: Final = 8_192
+"""The default of `vllm serve` on an H100."""
 TOKENS_PER_GPU_S: Final = 2_800
 CPU_BUDGET_US: Final = 600_000
 """The CPU time that a directory may use per second."""
@@ -79,8 +80,10 @@ FLEET: Final = (
     Case(CHAT, "8B", 8, chunk_tokens=64),
     Case(CHAT, "70B", 4),
     Case(CHAT, "70B", 8),
+    Case(CHAT, "70B", 8, chunk_tokens=1_024),
     Case(AGENT, "8B", 1),
     Case(AGENT, "70B", 8),
+    Case(AGENT, "70B", 8, chunk_tokens=1_024),
 )
 
 
@@ -124,10 +127,11 @@ def print_fleet_table() -> int:
     print("| Prompts | Model | Shards | Tokens per chunk | µs per new token | GPUs |")
     print("|---|---|--:|--:|--:|--:|")
     for case in FLEET:
-        token_us = measure_conversation_us(case) / sum(case.workload.turn_tokens)
+        new_chunks = sum(tokens // case.chunk_tokens for tokens in case.workload.turn_tokens)
+        token_us = measure_conversation_us(case) / (new_chunks * case.chunk_tokens)
         gpus = CPU_BUDGET_US / token_us / TOKENS_PER_GPU_S
         print(
-            f"| {case.workload.name} | {case.model} | {case.shards} | {case.chunk_tokens} "
+            f"| {case.workload.name} | {case.model} | {case.shards} | {case.chunk_tokens:,} "
             f"| {token_us:.1f} | {gpus:.0f} |",
             flush=True,
         )
