@@ -94,6 +94,7 @@ class Worker:
         wait_until(lambda: block in self.copier.started, f"block {block} is being copied")
 
     def close(self):
+        self.pipeline.reclaim(dict.fromkeys(self.jobs), 0, awaits_device=False)
         self.engine_thread.shutdown()
         self.pipeline.close()
         self.transfers.close()
