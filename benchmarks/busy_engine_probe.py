@@ -35,7 +35,11 @@ from pinfold.engines.data_path import describe_data_path
 from pinfold.engines.jobs import Job
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.paged import BlockCopier, Piece, TransferWindow
-from tests.support.waiting import wait_until
+
+try:
+    from tests.support.waiting import wait_until
+except ImportError:  # an earlier release runs this file
+    from tests.support.processes import wait_until
 
 CHUNK_BYTES = 4 * MIB
 PROMPT_CHUNKS = 32
