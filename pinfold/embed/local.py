@@ -273,10 +273,11 @@ class _LocalWire(_InMemoryTransport):
         # whose disk tier is newer than its metadata.
         floor = starting_revision_for_time(wall_time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
+        # Write-behind evicts after a put. A learned bonus of the older groups would make the new
+        # one the victim, and the last groups would not survive a stop.
+        config = evolve(settings.directory_config(), learns_reuse=not settings.node.ssd_bytes)
         # The directory never gets the stop request, because it evicts for the node's flush.
-        loop = DirectoryLoop(
-            settings.directory_config(), _Host(), port, open_store, log, identity=identity
-        )
+        loop = DirectoryLoop(config, _Host(), port, open_store, log, identity=identity)
         try:
             loop.start(store)
         except BaseException:

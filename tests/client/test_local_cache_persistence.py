@@ -12,6 +12,7 @@ import pytest
 
 import pinfold
 from pinfold.backends.tiers.ssd import SsdTier
+from pinfold.core.directory.policy.reuse_model import ReuseModel
 from tests.client.test_local_cache import MIB, has_content, make_content, make_key
 from tests.support.measuring import list_running_threads, read_resident_bytes
 from tests.support.waiting import WAIT_S, wait_until
@@ -144,3 +145,14 @@ def test_dram_is_allocated_as_it_fills():
         put_group(cache, "only")
         wait_until(lambda: "pinfold-touch" not in [each.name for each in list_running_threads()])
         assert read_resident_bytes() - before < 128 * MIB
+
+
+def test_learned_lifetimes_do_not_displace_the_newest_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(ReuseModel, "observe_request", lambda *_: [(1_000, 2)])
+    with pinfold.LocalCache("1MiB", "512KiB", tmp_path) as cache:
+        for number in range(7):
+            wait_for_files(tmp_path, [put_group(cache, f"reused {number}")])
+            assert cache.find_prefix([make_key(f"reused {number}")])
+        for name in "abcd":
+            wait_for_files(tmp_path, [put_group(cache, name)])
+        assert all(has_content(cache, name, MIB // 16) for name in "abcd")

@@ -175,6 +175,8 @@ class DirectoryConfig:
     moved. A read counts as at least 256 KiB, and shared-memory reads do not count. 0 disables
     balancing.
     """
+    learns_reuse: bool = True
+    """Whether `adaptive` keeps the chains that are likely to return for longer than newer ones."""
 
     @property
     def weights(self) -> Weights:

@@ -319,6 +319,17 @@ def test_stopping_node_gets_one_eviction_per_request_and_no_new_groups() -> None
     assert not can_accept_copies(StepContext(world.state, world.config, 0), N1)
 
 
+def test_write_behind_spares_the_newest_group_despite_late_reads() -> None:
+    world = DirectoryHarness(N1, capacity=100)
+    copies = [world.put(name) for name in "abc"]
+    state = world.state
+    reads = tuple((copy, 1) for copy in copies[:2])
+    sender = N1, state.nodes[N1].incarnation, state.meta.term, 0
+    world.step(Heartbeat(*sender, reads=reads, evict=(1, 1), keeps_running=True))
+    assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
+    assert can_accept_copies(StepContext(world.state, world.config, 0), N1)
+
+
 @pytest.mark.parametrize(
     ("policy", "score"),
     [
