@@ -93,10 +93,11 @@ def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> No
 
 
 def _slow_store(cluster: ChaosCluster, *_: str) -> None:
-    # A store counts as slow once a transfer takes 10 s. One to a bucket makes fewer calls.
+    # A store counts as slow once a transfer takes 10 s. One to a folder makes six calls, and one to
+    # a bucket fewer.
     store = cluster.config.settings.stores.get(STORE)
     is_bucket = store is not None and isinstance(store.path, str)
-    cluster.slow_disk(STORE, ms=5_000 if is_bucket else 1_000)
+    cluster.slow_disk(STORE, ms=5_000 if is_bucket else 2_000)
 
 
 def _make_node_and_directory_scenarios(
