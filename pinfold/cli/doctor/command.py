@@ -69,8 +69,8 @@ def run_doctor_command(cli: CliContext, backups: Path | None) -> int:
     Prints one line per check. Exits with 1 if any check fails.
     """
     timeout_ms = TIMEOUT_MS
-    # Ignore invalid settings and cell lists here, because `run_diagnostics` reports them.
-    with suppress(ConfigError):
+    # `run_diagnostics` reports invalid settings and cell lists, and missing libraries.
+    with suppress(ConfigError, ImportError):
         timeout_ms = _choose_timeout_ms(cli)
     findings = run_diagnostics(lambda: cli.config, timeout_ms, backups, cli.load_config)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
