@@ -41,6 +41,12 @@ class PatientCluster(DirectWriteCluster, ChaosCluster):
     node_constants = dict.fromkeys([f"{HEALTH}:PROBE_TIMEOUT_MS", f"{HEALTH}:HUNG_MS"], 600_000)
 
 
+def find_blocked_jobs(cache):
+    """An open stream is not enough: its read may yet be refused, and repeated in another job."""
+    jobs = {job for job in list(cache._loop._streams.pool.jobs) if job.is_blocked}
+    return jobs if len(jobs) == JOBS_PER_NODE_MAX else None
+
+
 def test_put_overtakes_reads_from_a_hung_store():
     options = ClusterOptions(("n1",), values=VALUES | {"node.ssd": "0"})
     with PatientCluster(options, shared_memory=True) as cluster, ThreadPoolExecutor(32) as threads:
@@ -52,7 +58,7 @@ def test_put_overtakes_reads_from_a_hung_store():
         with cluster.hang_disk("shared"):
             reads = [threads.submit(cache.get_many, [key]) for key in keys[: JOBS_PER_NODE_MAX + 1]]
             wait_until(lambda: read_metric(cluster, "streams") >= JOBS_PER_NODE_MAX, "all are busy")
-            waiting = set(cache._loop._streams.pool.jobs)
+            waiting = wait_until(lambda: find_blocked_jobs(cache), "all wait for the store")
             assert cache.put_cache(make_key(), BLOCKS).created
             waiting.intersection_update(cache._loop._streams.pool.jobs)
             assert len(waiting) == JOBS_PER_NODE_MAX
