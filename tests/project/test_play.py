@@ -113,9 +113,9 @@ def test_playground_can_step_share_state_by_url_and_find_a_violation(address: st
     assert result["errors"] == []
     assert len(result["story"]) == 5
     assert result["again"] == result["story"]
-    assert "USE-1: the copy of epoch 3 would be freed under a hold" in result["broken"]
-    assert result["verdict"].startswith("7 steps to the violation")
-    assert len(result["way"]) == 6
+    assert "MOVE-2: the former owner is FREEING, not RETIRING" in result["broken"]
+    assert result["verdict"].startswith("5 steps to the violation")
+    assert len(result["way"]) == 4
     assert not result["too_wide"]
     stale, fenced, unfinished = result["lock"]
     assert "  5  a writes: tokens={}, written=[2, 1]\nSAFETY: no_stale_write" in stale
