@@ -103,6 +103,16 @@ tests:
           - {labels: '{alertname="PinfoldNodeAway", cell="c1"}', value: 1}
           - {labels: '{alertname="PinfoldNotReady", cell="c2"}', value: 1}
 
+  - name: a disk that is reported only now and then fires its alert
+    interval: 30s
+    input_series:
+      - {series: 'pinfold_failing{part="disk", name="n1"}', values: "_ 1 stale 1 stale 1 stale 1 stale 1 stale"}
+    promql_expr_test:
+      - expr: count by (alertname, process) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="PinfoldDiskFails", process="node/n1"}', value: 1}
+
   - name: the only node of a cell has five minutes to restart
     interval: 1m
     input_series:

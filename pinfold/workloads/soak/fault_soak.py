@@ -92,6 +92,11 @@ def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> No
     cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
 
+def _slow_disk(cluster: ChaosCluster, node: str, _other: str) -> None:
+    # The node soon gets no new copies, so its reads alone must wait for the 2 s that it reports.
+    cluster.slow_disk(node, ms=1_000)
+
+
 def _slow_store(cluster: ChaosCluster, *_: str) -> None:
     # A store counts as slow once a transfer takes 10 s. One to a folder makes six calls, and one to
     # a bucket fewer.
@@ -137,7 +142,7 @@ SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
             detectable=False,
         )
     ],
-    "slow-disk": [FaultScenario("{a}", lambda cluster, a, _: cluster.slow_disk(a, ms=500))],
+    "slow-disk": [FaultScenario("{a}", _slow_disk)],
     "hung-disk": _make_node_and_directory_scenarios(ChaosCluster.hang_disk),
     "full-disk": _make_node_and_directory_scenarios(ChaosCluster.fill_disk),
     "slow-store": [FaultScenario(STORE, _slow_store, STORE)],
