@@ -33,7 +33,7 @@ def read_table() -> dict[str, Row]:
     rows = {}
     for line in [line for line in section.splitlines() if line.startswith("| ")][1:]:
         event, status, doctor, unready, alerts = map(str.strip, line.strip("|").split("|"))
-        verdicts = [Verdict(cell.split()[0].strip(":"), cell) for cell in (status, doctor)]
+        verdicts = [Verdict(cell.partition(":")[0], cell) for cell in (status, doctor)]
         rows[event] = Row(*verdicts, _list_names(unready), _list_names(alerts))
     return rows
 
@@ -44,7 +44,7 @@ def _list_names(cell: str) -> set[str]:
 
 def is_as_documented(seen: Verdict, documented: Verdict) -> bool:
     is_named = all(name in seen.text for name in _list_names(documented.text))
-    return seen.word == documented.word and is_named
+    return seen.word in documented.word.split(" or ") and is_named
 
 
 def run_command(cluster, *arguments):

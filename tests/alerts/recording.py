@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
 from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.soak.availability import OpenLoopLoad
-from pinfold.workloads.soak.fault_soak import FaultScenario, FaultSoak
+from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultScenario, FaultSoak
 from tests.alerts.health_checks import Verdict, check_doctor, check_status, list_unready
 
 ONSET_S = 12
 STEADY_S = 8
 RECOVERY_S = 180
+FULL_NODE_DISK = [each for each in SCENARIOS["full-disk"] if each.location != "directory"]
 Sample = tuple[float, dict[str, Any]]
 
 
@@ -90,7 +91,9 @@ class Recorder(FaultSoak):
 
 def _record_event(cluster: ChaosCluster, load: OpenLoopLoad, event: FaultScenario) -> Recording:
     samples = [(0.0, cluster.figures())]
-    if not event.detectable:  # a drain would wait for the load's pins
+    # A drain would wait for the load's pins. On a full disk they would sooner or later be all that
+    # n1 holds, which is a second fault with its own alert.
+    if not event.detectable or event in FULL_NODE_DISK:
         load._unpin_groups(load.held["n1"])
     event.inject(cluster, "n1", "n2")
     # A stopped node leaves the targets of probes and scrapes, as a deleted pod does.
