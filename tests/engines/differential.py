@@ -40,6 +40,8 @@ TOLERANCE = {"recurrent": 0.25}
 """How far log probabilities may differ, if not 0.002. vLLM's last bits depend on the batch, and
 the recurrent model runs only in bfloat16.
 """
+NODE_DRAM = "128MiB"
+"""A node allocates all of it at its start, which takes seconds for the default."""
 NEW_TOKENS = 36
 """More than a block, so that running requests need new blocks and preempt each other."""
 
@@ -136,7 +138,8 @@ class Scenario:
         undisturbed = {"tokens": make_prompt(rng.random(), rng.choice([513, 600, 768]))}
         print(f"seed {self.seed}: {variation}, {extra}, {options}")
         ssd = "256MiB" if "ssd" in (first.tier, second.tier) else "0B"
-        nodes = ClusterOptions(("n1", "n2"), folder, {"node.ssd": ssd}, stores=())
+        settings = {"node.dram": NODE_DRAM, "node.ssd": ssd}
+        nodes = ClusterOptions(("n1", "n2"), folder, settings, stores=())
         with LocalCluster(nodes) as cluster, connect(cluster.endpoint) as cache:
             with self._start_engine(cluster, first, extra, options) as llm:
                 for number in range(4):

@@ -4,6 +4,7 @@
 """
 
 import ctypes
+import gc
 import multiprocessing
 import os
 import socket
@@ -20,6 +21,7 @@ import pytest
 import vllm.v1.worker.cpu_worker  # noqa: F401  imported before the fork, to save time
 from PIL import Image
 from vllm import LLM, EngineArgs, PoolingParams, SamplingParams
+from vllm.distributed.device_communicators import shm_broadcast
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import registry
 from vllm.sampling_params import RequestOutputKind
@@ -30,6 +32,11 @@ from tests.engines.states_on_cpu import UnfusedStateCopies
 FORK = multiprocessing.get_context("fork")
 multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
 registry._run_in_subprocess = lambda inspect: inspect()  # and for each new architecture
+# Each rank would spin for a second after every message, and the tests have fewer cores than ranks.
+shm_broadcast.sched_yield = partial(time.sleep, 0.001)
+# An engine collects garbage several times as it starts and stops, which would copy all these pages.
+gc.freeze()
+gc.unfreeze = lambda: None
 SMALL = {
     "skip_tokenizer_init": True,
     "dtype": "float32",

@@ -66,7 +66,7 @@ def start_engine(model, endpoint, extra=None, environment=None, patches=(), **op
     """
     extra = extra or {}
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.engines.engine_process"])
+    context.set_forkserver_preload([__name__, "tests.engines.engine_process"])
     parent_end, child_end = context.Pipe()
     with parent_end, NamedTemporaryFile("r") as output:
         process = context.Process(
