@@ -28,11 +28,14 @@ from pinfold.core.ids import Reason
 from pinfold.core.node import (
     admission,
     copy_jobs,
+    flushing,
     freeing,
     guards,
     io,
+    local_moves,
     registration,
     relaying,
+    tier_space,
     tiering,
     writability,
 )
@@ -131,7 +134,7 @@ def earliest_timer_deadline(state: NodeState) -> int | None:
 def on_tick(ctx: StepContext, _event: events.Tick) -> None:
     """Run the timers that are due. If none is, the tick has no effect."""
     freeing.retry_releases(ctx)
-    tiering.resume_write_behind(ctx)
+    flushing.resume_write_behind(ctx)
     copy_jobs.run_copy_job_timers(ctx)
     if not ctx.state.fenced:
         io.scrub_next_copy(ctx)
@@ -252,8 +255,8 @@ def _on_instance_verified(ctx: StepContext, op: StorageOp, event: events.Instanc
 
 
 def _on_instance_cloned(ctx: StepContext, op: StorageOp, event: events.InstanceCloned) -> None:
-    if tiering.is_local_move(op, op.copy):
-        tiering.on_local_move_done(ctx, op, event)
+    if local_moves.is_local_move(op, op.copy):
+        local_moves.on_local_move_done(ctx, op, event)
     else:
         copy_jobs.on_shared_store_copy_done(ctx, op, event)
 
@@ -273,8 +276,8 @@ def _on_verify_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed)
 
 
 def _on_clone_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) -> None:
-    if tiering.is_local_move(op, op.copy):
-        tiering.on_local_move_failed(ctx, op, event)
+    if local_moves.is_local_move(op, op.copy):
+        local_moves.on_local_move_failed(ctx, op, event)
     else:
         copy_jobs.on_shared_store_copy_failed(ctx, op, event)
 
@@ -329,7 +332,7 @@ def on_op_completed(ctx: StepContext, event: Any) -> None:
         return
     ctx.end_storage_op(op)
     if kind is OpKind.STORE or kind is OpKind.CLONE:
-        tiering.raise_capacity_after_write(ctx, op)
+        tier_space.raise_capacity_after_write(ctx, op)
     if ctx.state.unreadable_since and kind in READING_OPS:
         ctx.state.unreadable_since.pop(op.tier, None)
     handler(ctx, op, event)
@@ -348,7 +351,7 @@ def on_op_failed(ctx: StepContext, event: events.WorkFailed) -> None:
         event = evolve(event, reason=Reason.FAILED)
     ctx.end_storage_op(op)
     if event.reason is Reason.NO_SPACE:
-        tiering.reduce_capacity_of_full_tier(ctx, op)
+        tier_space.reduce_capacity_of_full_tier(ctx, op)
     FAILURE_HANDLERS[op.kind](ctx, op, event)
 
 
@@ -384,7 +387,7 @@ HANDLERS: Final[dict[type, Handler]] = {
     events.InstanceFound: recover_copy_found_at_startup,
     events.TierWithdrawn: tiering.on_tier_lost,
     events.WritabilityChanged: writability.on_writability_changed,
-    events.EndAsked: tiering.on_shutdown_requested,
+    events.EndAsked: flushing.on_shutdown_requested,
     events.InstanceUnread: on_instance_unreadable,
     events.PeerUnreachable: copy_jobs.on_peer_unreachable,
 }

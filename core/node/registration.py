@@ -13,6 +13,7 @@ from pinfold.core.ids import NO_COPY, CopyId, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.copy_jobs import resend_write_or_transfer_result
+from pinfold.core.node.flushing import end_eviction_request
 from pinfold.core.node.guards import (
     count_stalled_slots,
     describe_overdue_and_failing_operations,
@@ -32,7 +33,7 @@ from pinfold.core.node.state import (
     get_id_range,
     list_copies_in_range,
 )
-from pinfold.core.node.tiering import end_eviction_request, restore_configured_tier_capacity
+from pinfold.core.node.tier_space import restore_configured_tier_capacity
 from pinfold.core.node.writability import count_memory_slots
 from pinfold.core.orders import (
     FencedOff,

@@ -518,7 +518,7 @@ class NodeState:
     failed_spills: dict[CopyId, Reason] = soft(dict)
     shortfall: dict[Tier, int] = soft(dict)
     """Per tier, how many of the configured slots the device lacks because it is full (see
-    `tiering.py`). Tiers that lack none have no entry.
+    `tier_space.py`). Tiers that lack none have no entry.
     """
     unreadable_since: dict[CopyId | Tier, int] = soft(dict)
     """Per copy or tier whose reads are failing, the time of the first failure since the last

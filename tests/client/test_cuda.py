@@ -327,7 +327,7 @@ def test_copies_use_pageable_memory_if_pinning_fails(gpu, caplog):
 @injects_faults
 def test_lost_hbm_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
     # The device fails before its groups have files, from which they would be served.
-    monkeypatch.setattr("pinfold.core.node.tiering._write_behind", lambda _: None)
+    monkeypatch.setattr("pinfold.core.node.tiering.write_behind", lambda _: None)
     with LocalCache("1MiB", "4MiB", tmp_path, hbm="8MiB") as cache:
         cache.put_cache(make_key("cold"), list(KV), tier=Tier.SSD)
         cache.put_many([(make_key(name), list(KV)) for name in ("read", "unread")], tier=Tier.HBM)

@@ -16,8 +16,8 @@ from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import CloneInstance, StoreBlocks
 from pinfold.core.ids import Reason, Role, Tier
+from pinfold.core.node.flushing import list_memory_only_copies
 from pinfold.core.node.state import TierRoom
-from pinfold.core.node.tiering import list_memory_only_copies
 from pinfold.processes import probe
 from pinfold.settings.sources import load
 from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec

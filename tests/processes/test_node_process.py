@@ -22,7 +22,7 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import orders
 from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
-from pinfold.core.node.tiering import list_memory_only_copies
+from pinfold.core.node.flushing import list_memory_only_copies
 from pinfold.core.reports import Condition
 from pinfold.loops.logs import make_log
 from pinfold.loops.node import loop as node_loop

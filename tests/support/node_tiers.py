@@ -2,7 +2,7 @@
 
 from pinfold.core import orders
 from pinfold.core.ids import CopyId, Tier
-from pinfold.core.node import tiering
+from pinfold.core.node import local_moves
 from pinfold.core.node.state import Guard, QueuedOrder, Stage, TierRoom
 from tests.support.bare_node import DRAM, HBM, NOW, SPARE, SPEC, SSD, VERIFIED, take_outputs
 from tests.support.node_harness import READER, WRITER, NodeHarness, make_config, make_copy_id
@@ -54,7 +54,7 @@ def list_moves(ctx):
 
 
 def start_move(ctx, copy, tier):
-    assert tiering._start_local_move(ctx, copy, copy.places[0], tier)
+    assert local_moves.start_local_move(ctx, copy, copy.places[0], tier)
     return take_outputs(ctx)
 
 

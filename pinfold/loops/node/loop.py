@@ -29,8 +29,8 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import COMPLETION_HANDLERS, HANDLERS, Node
+from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
 from pinfold.core.node.state import find_spec
-from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log

@@ -14,10 +14,11 @@ from pinfold.core.client import state as client_state
 from pinfold.core.directory.records import holds, transitions
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.node import tiering
+from pinfold.core.node import flushing, local_moves, tier_space, tiering
 from pinfold.verify.checker.world_file import WorldFile, WorldFileError
 
-MODULES: Final = (client_state, routes, holds, transitions, tiering, ids, effects, events)
+TIER_MODULES: Final = (tiering, local_moves, flushing, tier_space)
+MODULES: Final = (client_state, routes, holds, transitions, *TIER_MODULES, ids, effects, events)
 MESSAGE_MODULES: Final = (answers, reports, requests, commands, calls)
 """Expressions see the names in these modules. A later module hides the names of an earlier one."""
 

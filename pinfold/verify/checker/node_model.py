@@ -25,8 +25,8 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier
 from pinfold.core.node import Node
+from pinfold.core.node.flushing import is_flush_complete
 from pinfold.core.node.state import NO_SPEC, NodeState
-from pinfold.core.node.tiering import is_flush_complete
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry

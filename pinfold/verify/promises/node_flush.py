@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.core import effects, reports
 from pinfold.core.ids import CopyId, Tier
-from pinfold.core.node import tiering
+from pinfold.core.node import flushing, local_moves
 from pinfold.core.node.state import Copy, NodeState, OpKind, Stage
 from pinfold.verify.promises.node_step import (
     NodeStep,
@@ -62,7 +62,9 @@ def check_flush_ends_after_its_writes(step: NodeStep) -> None:
         )
         is_over = not (state.flush_queue or is_writing)
         require(
-            tiering.is_flush_complete(state) == is_over, "FLUSH-1", "a flush ends at the wrong time"
+            flushing.is_flush_complete(state) == is_over,
+            "FLUSH-1",
+            "a flush ends at the wrong time",
         )
 
 
@@ -164,7 +166,7 @@ def check_flush_asks_before_giving_up(step: NodeStep) -> None:
     if after.flush_queue != [] or not can_ask:
         return
     pending = list(before.copies) if before.flush_queue is None else before.flush_queue
-    if len(pending) > tiering.MOVE_CANDIDATES_MAX:  # a step examines only this many
+    if len(pending) > local_moves.MOVE_CANDIDATES_MAX:  # a step examines only this many
         return
     for copy in _list_unsaved(step):
         was_ready = copy.id in pending and len(before.copies[copy.id].places) == 1

@@ -7,7 +7,7 @@ from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import NodeName, Reason, Tier
-from pinfold.core.node import tiering
+from pinfold.core.node import tier_space, tiering
 from pinfold.core.node.state import LocalMove, OpKind, Place, Stage, TierRoom
 from pinfold.core.reports import CopyLost, Freed, TierChanged
 from tests.support.bare_node import (
@@ -384,9 +384,9 @@ def test_unoccupied_space_excludes_spares_shortfall_and_headers():
     add_copy(ctx, C1, SSD, 1)
     add_copy(ctx, C2, PROMOTED)
     start_move(ctx, add_copy(ctx, C3, DRAM, 4), SSD)
-    assert tiering._count_unoccupied_slots(ctx, SSD) == 100 - 7 - 4 * 10
+    assert tier_space.count_unoccupied_slots(ctx, SSD) == 100 - 7 - 4 * 10
     ctx.state.shortfall[SSD] = 8
-    assert tiering._count_unoccupied_slots(ctx, SSD) == 100 - 7 - 4 * 10 - 8
+    assert tier_space.count_unoccupied_slots(ctx, SSD) == 100 - 7 - 4 * 10 - 8
 
 
 @pytest.mark.parametrize(("short", "kept"), [(0, [C2, C3]), (1, [C3]), (4, [C3]), (5, [])])

@@ -5,9 +5,9 @@ import pytest
 from pinfold.core import events, orders, requests
 from pinfold.core.effects import CloneInstance, Ready
 from pinfold.core.ids import Tier
-from pinfold.core.node import tiering
+from pinfold.core.node import flushing, tiering
+from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
 from pinfold.core.node.state import LocalMove, OpKind, Stage, StorageOp, TierRoom
-from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.core.reports import Condition, Heartbeat
 from tests.support.bare_node import (
     C1,
@@ -92,7 +92,7 @@ def test_flush_repeats_its_eviction_request_for_five_seconds() -> None:
 def test_evictions_stay_close_to_the_flush(
     monkeypatch: pytest.MonkeyPatch, ahead: int, requested: list[int]
 ) -> None:
-    monkeypatch.setattr("pinfold.core.node.tiering.FLUSH_AHEAD_SLOTS", ahead)
+    monkeypatch.setattr("pinfold.core.node.flushing.FLUSH_AHEAD_SLOTS", ahead)
     world = make_node_with_dram_copies(ssd=2)
     assert list_requested_slots(world.node.step(events.EndAsked(), world.now)) == requested
 
@@ -203,7 +203,7 @@ def test_flush_passes_over_copies_that_need_no_write_or_must_wait():
     ("jobs_max", "skips_max", "moved"), [(2, 2, [C3, C1]), (1, 2, [C3]), (2, 1, [C3])]
 )
 def test_flush_is_limited_in_moves_and_skipped_copies(monkeypatch, jobs_max, skips_max, moved):
-    monkeypatch.setattr(tiering, "MOVE_CANDIDATES_MAX", skips_max)
+    monkeypatch.setattr(flushing, "MOVE_CANDIDATES_MAX", skips_max)
     ctx = make_context(dram=32, jobs_max=jobs_max)
     for copy, blocks in [(C1, 2), (C2, 9), (C3, 2)]:
         add_copy(ctx, copy, DRAM, blocks)
@@ -231,11 +231,11 @@ def test_flush_waits_only_for_io_that_may_free_space(kind, is_moving, waits):
         ctx.state.moves[C2] = LocalMove(C2, DRAM, SSD)
     tiering.rebalance_tiers(ctx)
     assert ctx.state.flush_queue == ([C1] if waits else [])
-    assert tiering.is_flush_complete(ctx.state) is not waits
+    assert flushing.is_flush_complete(ctx.state) is not waits
 
 
 @pytest.mark.parametrize(("source", "is_complete"), [(C1, False), (C2, True)])
 def test_flush_waits_for_local_moves_but_not_for_spills(source, is_complete):
     state = make_context().state
     state.ops[1] = StorageOp(1, OpKind.CLONE, C1, SSD, NOW, ((source, DRAM), (C1, SSD)))
-    assert tiering.is_flush_complete(state) is is_complete
+    assert flushing.is_flush_complete(state) is is_complete

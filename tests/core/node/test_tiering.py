@@ -11,7 +11,7 @@ from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import SLOT_BYTES, Reason, Tier
-from pinfold.core.node import tiering
+from pinfold.core.node import local_moves, tier_space, tiering
 from pinfold.core.node.state import LocalMove, OpKind, StorageOp, TierRoom
 from pinfold.core.reports import CopyLost, Freed, TierChanged
 from pinfold.verify.promises.node_step import NodeStep
@@ -295,7 +295,7 @@ def test_move_without_both_instances_violates_an_invariant(tier):
     ctx.state.moves[C1] = LocalMove(C1, DRAM, SSD)
     op = StorageOp(1, OpKind.CLONE, C1, SSD, NOW)
     with pytest.raises(InvariantViolation, match=r"^USE-1"):
-        tiering.on_local_move_done(ctx, op, events.InstanceCloned(1, C1, MANIFEST))
+        local_moves.on_local_move_done(ctx, op, events.InstanceCloned(1, C1, MANIFEST))
 
 
 @pytest.mark.parametrize(("known", "expected"), [({}, 68), ({SSD: 70}, 70), ({SSD: 60}, 68)])
@@ -310,17 +310,17 @@ def test_full_device_lacks_the_slots_that_hold_no_data(known, expected):
     ctx.begin_storage_op(OpKind.CLONE, make_copy_id(9), SSD)
     add_reservation(ctx, C5, SSD, blocks=8)
     ctx.state.shortfall = dict(known)
-    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C5, SSD, NOW))
+    tier_space.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C5, SSD, NOW))
     assert (ctx.state.shortfall, ctx.heartbeat_due) == ({SSD: expected}, known != {SSD: 70})
 
 
 def test_full_device_still_advertises_space_for_the_failed_group():
     ctx = make_context(tiers=(TierRoom(SSD, 10, False),))
     add_reservation(ctx, C1, SSD, blocks=3)
-    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C1, SSD, NOW))
+    tier_space.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C1, SSD, NOW))
     assert ctx.state.shortfall == {SSD: 7}
     ctx = make_context(tiers=ctx.config.tiers)  # the group is already gone
-    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
+    tier_space.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
     assert ctx.state.shortfall == {SSD: 10}
 
 
@@ -332,16 +332,16 @@ def test_shortfall_of_all_tiers_leaves_the_kept_capacity(short, keep, expected):
     """An advertised slot stands for 16/12 configured ones, and DRAM already lacks 3."""
     ctx = make_context()
     ctx.state.shortfall = {DRAM: 3, SSD: 2}
-    tiering._set_tier_missing_slot_count(ctx, SSD, short, keep)
+    tier_space._set_tier_missing_slot_count(ctx, SSD, short, keep)
     assert ctx.state.shortfall == ({DRAM: 3, SSD: expected} if expected else {DRAM: 3})
     assert ctx.heartbeat_due
 
 
 def test_shortfall_of_a_single_slot_is_recorded():
     ctx = make_context(tiers=(TierRoom(SSD, 1, False),))
-    tiering._set_tier_missing_slot_count(ctx, SSD, 0)
+    tier_space._set_tier_missing_slot_count(ctx, SSD, 0)
     assert not ctx.heartbeat_due
-    tiering._set_tier_missing_slot_count(ctx, SSD, 1)
+    tier_space._set_tier_missing_slot_count(ctx, SSD, 1)
     assert ctx.state.shortfall == {SSD: 1}
 
 
@@ -353,12 +353,12 @@ def test_successful_write_limits_the_shortfall_to_the_unused_slots(before, after
     add_copy(ctx, C1, SSD, 3)
     add_copy(ctx, C2, PROMOTED)
     ctx.state.shortfall = dict(before)
-    tiering.raise_capacity_after_write(ctx, StorageOp(1, OpKind.STORE, C1, SSD, NOW))
+    tier_space.raise_capacity_after_write(ctx, StorageOp(1, OpKind.STORE, C1, SSD, NOW))
     assert ctx.state.shortfall == after
 
 
 def test_device_that_fills_at_its_configured_size_lacks_nothing():
     ctx = make_context()
     add_copy(ctx, C1, SSD, 8)
-    tiering.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
+    tier_space.reduce_capacity_of_full_tier(ctx, StorageOp(9, OpKind.STORE, C2, SSD, NOW))
     assert (ctx.state.shortfall, ctx.heartbeat_due) == ({}, False)

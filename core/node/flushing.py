@@ -1,0 +1,186 @@
+"""Writes spares for the copies that are only in memory, on shutdown or with `write_behind`.
+
+If they do not fit, the node asks the directory to evict, which alone knows the holds and the order.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from pinfold.core.events import EndAsked
+from pinfold.core.ids import SLOT_BYTES, CopyId
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.local_moves import MOVE_CANDIDATES_MAX, is_local_move, start_local_move
+from pinfold.core.node.state import (
+    NodeState,
+    OpKind,
+    Stage,
+    StorageOp,
+    find_spare_instance_of_copy,
+)
+from pinfold.core.node.tier_space import count_unoccupied_slots, restore_configured_tier_capacity
+from pinfold.core.reports import Condition
+
+FLUSH_AHEAD_SLOTS = 2**30 // SLOT_BYTES
+"""How far evictions may run ahead of a flush's completed writes, in case its time runs out."""
+
+EVICTION_WAIT_MS = 5_000
+"""How long a flush waits for the directory, which covers a failover."""
+
+
+def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
+    """Start flushing memory-only copies to disk, hottest first. Duplicate events are ignored.
+
+    From now on, copies move only to files. Devices that were found full are tried again, because
+    underestimating their space would now lose data.
+    """
+    if ctx.state.flush_queue is None:
+        restore_configured_tier_capacity(ctx)
+        resume_write_behind(ctx)
+        ctx.state.flush_queue = list_memory_only_copies(ctx.state)
+    else:
+        ctx.ignore_event()
+
+
+def list_memory_only_copies(state: NodeState) -> list[CopyId]:
+    """Return the verified copies without a file, which a restart would lose, hottest last."""
+    memory_lrus = [lru for tier, lru in state.lru.items() if tier not in state.spares]
+    return [
+        copy
+        for lru in reversed(memory_lrus)
+        for copy in lru
+        if find_spare_instance_of_copy(state.copies[copy]) is None
+    ]
+
+
+def is_flush_complete(state: NodeState) -> bool:
+    """Return whether the shutdown flush has no queued copy and no running local move."""
+    return not state.flush_queue and not any(
+        op.kind is OpKind.CLONE and is_local_move(op, op.copy) for op in state.ops.values()
+    )
+
+
+def write_behind(ctx: StepContext) -> None:
+    """Flush a batch of the newest copies that have no file, or ask for the space to do so.
+
+    One batch runs at a time, so the copies that arrive meanwhile share the next one's sync.
+    """
+    state = ctx.state
+    if state.move_retry_at > ctx.now or state.unwritable_tiers:
+        return
+    if any(op.kind is OpKind.CLONE and op.copy in state.unwritten for op in state.ops.values()):
+        return
+    batch = list[CopyId]()
+    batch_bytes = 0
+    for copy_id in islice(reversed(state.unwritten), MOVE_CANDIDATES_MAX):
+        slots = state.copies[copy_id].spec.slots
+        if batch_bytes < ctx.config.local_moves_bytes and slots <= _count_largest_file_slots(ctx):
+            batch.insert(0, copy_id)  # a flush starts at the end
+            batch_bytes += slots * SLOT_BYTES
+    flush_to_disk(ctx, batch)
+    request_eviction(ctx, batch)
+
+
+def resume_write_behind(ctx: StepContext) -> None:
+    """Let write-behind ask for space again, because the holds that denied it may have ended."""
+    if ctx.config.write_behind and ctx.state.flush_queue is None:
+        ctx.state.may_request_eviction = True
+
+
+def flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
+    """Start writing spares for the queued memory-only copies that fit in free file space.
+
+    Copies that do not fit stay queued while clones or releases are running, which may free space.
+    A copy that is moving between tiers, or whose old file is being released, waits for that.
+    """
+    state = ctx.state
+    skipped = list[CopyId]()
+    # A move without I/O waits for a reader or a failed release, and may outlast the flush.
+    blocked = len(state.moves.keys() - {op.copy for op in state.ops.values()})
+    moves_max = ctx.config.jobs_max + blocked
+    while queue and len(state.moves) < moves_max and len(skipped) < MOVE_CANDIDATES_MAX:
+        copy = state.copies.get(queue.pop())
+        if copy is None or copy.condition is not Condition.VERIFIED:
+            continue
+        if any(
+            place.instance.tier in state.spares and place.stage < Stage.RETIRING
+            for place in copy.places
+        ):
+            continue
+        if len(copy.places) != 1:
+            skipped.append(copy.id)
+            continue
+        for tier in state.spares:
+            if count_unoccupied_slots(ctx, tier) >= copy.spec.slots and start_local_move(
+                ctx, copy, copy.places[0], tier, exempt=True
+            ):
+                break
+        else:
+            skipped.append(copy.id)
+    queue += reversed(skipped)
+
+
+def request_eviction(ctx: StepContext, queue: list[CopyId]) -> None:
+    """Ask the directory for the disk space that the next queued copies lack.
+
+    Running releases may yet provide that space. After a failed one, evicting would not.
+    """
+    state = ctx.state
+    if state.eviction_request[0]:
+        if state.eviction_deadline <= ctx.now:
+            end_eviction_request(state, has_evicted=False)
+    elif (
+        state.may_request_eviction
+        and not state.release_retries
+        and all(link.registered for link in state.links.values())
+        and not any(_will_free_slots(state, op) for op in state.ops.values())
+        and (slots := _count_slots_that_flush_lacks(ctx, queue))
+    ):
+        state.eviction_request = ctx.allocate_process_unique_id(), slots
+        state.eviction_deadline = ctx.now + EVICTION_WAIT_MS
+        ctx.heartbeat_due = True
+
+
+def _will_free_slots(state: NodeState, op: StorageOp) -> bool:
+    moving = state.copies.get(op.copy) if op.copy in state.moves else None
+    return op.kind is OpKind.RELEASE or (
+        moving is not None and moving.condition is Condition.FREEING
+    )
+
+
+def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
+    state = ctx.state
+    disk = ctx.config.tiers[-1]
+    if disk.tier not in state.spares or disk.tier in state.lost_tiers + state.unwritable_tiers:
+        return 0
+    largest = _count_largest_file_slots(ctx)
+    budget = FLUSH_AHEAD_SLOTS - sum([move.slots for move in state.moves.values()])
+    data = headers = 0
+    for copy in filter(None, map(state.copies.get, islice(reversed(queue), MOVE_CANDIDATES_MAX))):
+        is_waiting = copy.condition is Condition.VERIFIED and len(copy.places) == 1
+        is_waiting &= copy.id not in state.lru[disk.tier] and copy.spec.slots <= largest
+        if is_waiting and data < budget:
+            data += copy.spec.slots
+            headers += disk.header_slots
+    lacking = data + headers - disk.header_slots - count_unoccupied_slots(ctx, disk.tier)
+    # The directory counts only data, but its victims free their headers too.
+    return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0
+
+
+def _count_largest_file_slots(ctx: StepContext) -> int:
+    disk = ctx.config.tiers[-1]
+    return disk.slots - disk.header_slots - ctx.state.shortfall.get(disk.tier, 0)
+
+
+def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
+    state.eviction_request = (0, 0)
+    state.eviction_deadline = 0
+    state.may_request_eviction = has_evicted
+
+
+def end_stalled_flush(state: NodeState, queue: list[CopyId]) -> None:
+    if not state.eviction_request[0] and not any(
+        op.kind in (OpKind.CLONE, OpKind.RELEASE) or op.copy in state.moves
+        for op in state.ops.values()
+    ):
+        queue.clear()
