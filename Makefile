@@ -157,8 +157,8 @@ explore: $(STAMP)
 explore-share: $(STAMP)
 	$(BIN)/python -m tests.support.world_share --jobs 2 $(CHECK_FLAGS)
 
-## Model-check all worlds, also the deep ones; resumable; updates specs/results.md
-RESULTS_PAGE := specs/results.md
+## Model-check all worlds, also the deep ones; resumable
+RESULTS_PAGE ?=
 check-full: $(STAMP)
 	$(BIN)/pinfold check --all --deep $(RESULTS_PAGE:%=--write-results %) $(CHECK_FLAGS)
 
@@ -254,7 +254,7 @@ alerts: $(STAMP)
 	$(BIN)/python -m tests.alerts
 
 ## Compare with Redis, Mooncake Store and fio (docs/performance.md)
-# 45 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
+# Under an hour on two idle cores; BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 

@@ -6,15 +6,15 @@ import re
 import shutil
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
-from tests.real_time import find_reason_for_real_time
-from tests.suites import is_listed_as_extended
 from tests.support.world_share import SHARES, select_share
 
 ROOT = Path(__file__).resolve().parents[2]
+GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
 PROGRAM = """#!/bin/bash
 echo "$0 $*" >> "$CALLS"
 mkdir -p .pytest_cache/d/pinfold
@@ -31,7 +31,7 @@ ENTRY_FILES = {
     "proofs": ["proofs/**/*.py"],
     "tla": ["specs/bind/*.py"],
     "mutants": ["tests/mutants/*.py"],
-    "engines": ["tests/engines/**/*.py"],
+    "engines": ["tests/engines/*.py", "tests/engines/safety/*.py"],
     "cuda": [
         "tests/engines/cuda/**/*.py",
         "tests/client/test_cuda.py",
@@ -49,6 +49,7 @@ def clone(tmp_path: Path) -> Path:
     files[".gitignore"] = "/build\n/calls\n/.pytest_cache\n"
     files["conversation_trace.jsonl"] = ""
     files["specs/compatibility.md"] = ""
+    files["CONTRIBUTING.md"] = GUIDE
     for name, text in files.items():
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -116,39 +117,46 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     assert run_script(clone, ".ci/release").returncode == 0
     assert list_make_targets_called(clone) == ["test", "spec"]
 
-    (clone / "new.py").touch()
+    (clone / "pyproject.toml").touch()
     assert run_script(clone, ".ci/release", "worlds").returncode == 0
     assert list_make_targets_called(clone) == ["explore"]
 
 
-def run_release_check(clone: Path) -> set[str]:
+def run_release_check(clone: Path) -> list[str]:
     """Return the parts that were not skipped."""
     (clone / ".ci/run").write_text("")  # whose steps would look like parts
     run = run_script(clone, ".ci/release")
     assert run.returncode == 0, run.stderr
-    ran = re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
-    return set(ran)
+    return re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
 
 
-def test_edit_of_a_page_undoes_only_the_parts_that_read_it(clone: Path) -> None:
+def test_edit_undoes_only_the_parts_that_it_touches(clone: Path) -> None:
     every_part = run_release_check(clone)
     assert len(every_part) == 14
-    readers = {
-        "specs/results.md": {"ci"},
-        "docs/results.svg": {"ci"},
-        "README.md": {"ci", "package", "long-tests", "stalls", "engines"},
-        "docs/engines/vllm.md": {"ci", "long-tests", "stalls", "engines", "cuda"},
-        "tests/verify/fixed_seeds.txt": {"ci", "swarm", "new-seeds"},
-        "specs/worlds/move.toml": every_part,
-    }
-    for file, parts in readers.items():
+    assert every_part[:3] == ["new-seeds", "engines", "stalls"]
+    edits = [
+        ("specs/results.md", "prose", "ci"),
+        ("README.md", "prose", "ci package"),
+        ("README.md", "```\nexample\n```\n", "engines ci package long-tests"),
+        ("tests/verify/fixed_seeds.txt", "", "new-seeds ci swarm"),
+        ("pinfold/engines/vllm/worker.py", "", "engines stalls ci long-tests cuda"),
+        ("core/node/io.py", "", "stalls ci swarm worlds tla mutants long-tests deep-worlds"),
+        ("constraints.txt", "", " ".join(every_part)),
+    ]
+    for file, text, parts in edits:
         (clone / file).parent.mkdir(parents=True, exist_ok=True)
-        (clone / file).write_text("edited")
-        assert run_release_check(clone) == parts, file
+        (clone / file).write_text(text)
+        assert run_release_check(clone) == parts.split(), file
+
+
+def test_release_check_refuses_a_guide_without_its_table(clone: Path) -> None:
+    (clone / "CONTRIBUTING.md").write_text(GUIDE.replace("| Part |", "| Step |"))
+    run = run_script(clone, ".ci/release")
+    assert (run.returncode, run.stderr) == (2, "CONTRIBUTING.md has no table of parts\n")
 
 
 @pytest.mark.parametrize(
-    ("file", "failed"), [("notes.md", set()), ("new.py", {"proofs", "unchanged files"})]
+    ("file", "failed"), [("notes.md", set()), ("Makefile", {"proofs", "unchanged files"})]
 )
 def test_edit_during_the_check_fails_its_readers(clone: Path, file: str, failed: set[str]) -> None:
     (clone / "bin/make").write_text(f'#!/bin/bash\n[ "$2" != prove ] || touch {file}\n')
@@ -158,15 +166,6 @@ def test_edit_during_the_check_fails_its_readers(clone: Path, file: str, failed:
 
 def list_entry_files(part: str) -> list[Path]:
     """Return the Python files with which a part of the release check starts."""
-    if part == "stalls":
-        tests = {str(file.relative_to(ROOT)): file for file in ROOT.glob("tests/**/test_*.py")}
-        return [
-            file
-            for name, file in tests.items()
-            if not find_reason_for_real_time(name)
-            if not is_listed_as_extended(name)
-            or re.search("mark.processes|NEEDS_ETCD", file.read_text())
-        ]
     if part == "long-tests":
         tests = [file for file in ROOT.glob("tests/**/test_*.py") if "engines" not in file.parts]
         return [file for file in tests if re.search(r"mark\.(slow|nightly)\b", file.read_text())]
@@ -195,18 +194,55 @@ def list_named_pages(files: list[Path]) -> set[str]:
     return pages
 
 
-@pytest.mark.parametrize("part", [*ENTRY_FILES, "long-tests", "stalls"])
-def test_part_depends_on_the_pages_that_its_code_names(part: str) -> None:
-    script = (ROOT / ".ci/release").read_text()
-    table = dict(re.findall(r'^  \[(\S+)\]="(.*)"', script, re.MULTILINE))
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("specs/**/*.md")]
-    paths = [str(page.relative_to(ROOT)) for page in pages]
-    declared = [
-        path for each in table.get(part, "").split() for path in fnmatch.filter(paths, each)
-    ]
-    for name in list_named_pages([ROOT / "tests/conftest.py", *list_entry_files(part)]):
+def read_patterns() -> dict[str, list[list[str]]]:
+    """Return, by part, the patterns of its files and of the pages whose code blocks it reads."""
+    table = GUIDE.partition("\n| Part | Runs |")[2].partition("\n\n")[0]
+    rows = [row.strip("|").split("|") for row in table.splitlines()[2:]]
+    return {
+        name.strip(" `"): [re.findall("`(.*?)`", cell) for cell in cells]
+        for name, _, *cells in rows
+    }
+
+
+def expand_pattern(pattern: str) -> set[str]:
+    pattern = pattern.removeprefix("!")
+    if pattern.startswith("**"):  # not in environments and build output
+        pages = "*.md", "docs/**/*.md", "specs/**/*.md"
+        return set().union(*map(expand_pattern, pages))
+    found = ROOT.glob(f"{pattern}**/*" if pattern.endswith("/") else pattern)
+    return {str(path.relative_to(ROOT)) for path in found}
+
+
+def list_declared_files(part: str) -> set[str]:
+    files = set()
+    for pattern in chain(*read_patterns()[part]):
+        found = expand_pattern(pattern)
+        assert found, f"{pattern} in CONTRIBUTING.md matches no file"
+        files = files - found if pattern.startswith("!") else files | found
+    return files
+
+
+def test_table_has_each_part_of_the_script_and_only_files_that_exist() -> None:
+    functions = re.findall(r"^check_(\w+)\(", (ROOT / ".ci/release").read_text(), re.MULTILINE)
+    assert sorted(read_patterns()) == sorted(name.replace("_", "-") for name in functions)
+    assert all(map(list_declared_files, read_patterns()))
+
+
+@pytest.mark.parametrize("part", [*ENTRY_FILES, "long-tests"])
+def test_part_depends_on_its_code_and_on_the_pages_that_this_names(part: str) -> None:
+    declared = list_declared_files(part)
+    entry_files = list_entry_files(part)
+    assert {str(file.relative_to(ROOT)) for file in entry_files} - declared == set()
+    for name in list_named_pages([ROOT / "tests/conftest.py", *entry_files]):
         pattern = re.sub(r"{.*?}", "*", name)
-        assert fnmatch.filter(declared, f"*{pattern}"), f"add {name} to also_reads in .ci/release"
+        assert fnmatch.filter(declared, f"*{pattern}"), f"add {name} to the table of parts"
+
+
+def test_mutants_depend_on_the_files_that_they_change() -> None:
+    lists = "".join(file.read_text() for file in ROOT.glob("tests/mutants/*.toml"))
+    changed = set(re.findall(r'^file = "(.*)"', lists, re.MULTILINE))
+    assert changed
+    assert changed - list_declared_files("mutants") == set()
 
 
 def test_release_check_refuses_an_unknown_part(clone: Path) -> None:
