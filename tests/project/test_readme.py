@@ -13,14 +13,15 @@ README = (Path(__file__).resolve().parents[2] / "README.md").read_text(encoding=
 
 
 def test_commands_limits_and_plot_precede_the_examples():
-    parts = "$ make demo", "$ make test", "## Status and limits", "docs/results.svg", "### Serve"
+    parts = "$ make demo", "$ make test", "## Status and limits", "docs/results.svg", "## Examples"
     positions = list(map(README.index, parts))
     assert positions == sorted(positions)
 
 
-def test_four_uses_come_first():
+def test_uses_come_first_and_start_with_the_one_without_a_server():
     top = README.partition("\n## How it works")[0].splitlines()
     assert [line[4:] for line in top if line.startswith("### ")] == [
+        "Generate",
         "Serve",
         "Embed",
         "Chaos-test",
