@@ -102,6 +102,13 @@ def forget_route(ctx: StepContext, group: GroupId, copy: CopyId = NO_COPY) -> No
         del ctx.state.routes[group]
 
 
+def forget_older_copies(ctx: StepContext, group: GroupId, copy: CopyId) -> None:
+    """Never read content older than that of `copy`, to which this client has no route."""
+    if is_copy_current(ctx.state, group, copy):
+        _insert_lru(ctx, ctx.state.left, group, copy.content_revision)
+        ctx.state.routes.pop(group, None)
+
+
 def is_copy_current(state: ClientState, group: GroupId, copy: CopyId) -> bool:
     """Whether a copy found in local memory may be read without asking the directory.
 

@@ -152,6 +152,8 @@ def on_carrier_ended(ctx: StepContext, record: CallRecord, completion: Completio
     if cached := ctx.state.routes.get(run.group):
         route = runs.narrow_route(cached.route, run, chunk)
         routes.cache_route(ctx, route, cached.near, cached.term, cached.revision)
+    else:  # a new replica of the run, for example, has ended its route
+        routes.forget_older_copies(ctx, chunk, done.copy)
     if op.keep_pin and chunk != run.members[0]:
         # The first put has the run's pin, so repeating this one only takes another.
         put.start_put(ctx, ctx.update_call(record, has_created=done.created, unsure=True))

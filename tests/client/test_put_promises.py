@@ -67,6 +67,19 @@ def test_cut_off_seal_keeps_the_key_that_it_cannot_write(cluster, cache):
     assert len(cache.load_prefix(DOCUMENT)) == len(DOCUMENT)
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("run", [1, 32])
+def test_client_reads_its_put_while_an_evicted_copy_remains(cluster, cache, run, copies):
+    other = cluster.connect("b")
+    other.store_chain(DOCUMENT, [[b"xx"]] * len(DOCUMENT), node="n3")
+    assert len(cache.load_prefix(DOCUMENT)) == len(DOCUMENT)
+    cluster.wire.partition_peers("node/n3", "directory/0")
+    for key in DOCUMENT:
+        other.run(Do(Evict(group_id(key))))
+    store(cache, DOCUMENT, run=run, copies=copies, node="n1")
+    assert [list(cache.get_cache(key).data) for key in DOCUMENT] == [CHUNK] * len(DOCUMENT)
+
+
 def test_directory_completes_the_copies_of_a_head(cluster, cache):
     store(cache, DOCUMENT, run=32, copies=2)
     for node in NODE_ADDRESSES:

@@ -41,6 +41,19 @@ def make_cached_context():
     return ctx
 
 
+def test_forgetting_older_copies_keeps_what_is_known_of_newer_ones() -> None:
+    older, current, newer = (CopyId(0, revision, 0) for revision in (4, 5, 6))
+    ctx = make_context()
+    routes.cache_route(ctx, evolve(ROUTE, copy=current), "", 2, 5)
+    routes.forget_older_copies(ctx, GROUP, older)
+    assert ctx.state.routes[GROUP].route.copy == current
+    for copy in (newer, older):
+        routes.forget_older_copies(ctx, GROUP, copy)
+        assert GROUP not in ctx.state.routes
+        assert not routes.is_copy_current(ctx.state, GROUP, current)
+        assert routes.is_copy_current(ctx.state, GROUP, newer)
+
+
 @pytest.mark.parametrize(
     ("stamp", "replaces"), [((2, 4), False), ((1, 9), False), ((2, 5), True), ((3, 1), True)]
 )
