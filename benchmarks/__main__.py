@@ -4,7 +4,7 @@
 
 full_cache      loads alone and engines on a full cache, against Redis, Mooncake Store and the last
                 release. For one measurement, see `python -m benchmarks.full_cache --help`
-loads           plain TCP loads against Redis, and a node's CPU time for them against release 0.6
+loads           plain TCP loads in calls of two sizes, and their server's CPU time, against Redis
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 

@@ -1,6 +1,6 @@
-"""A vLLM worker's transfers beside a Python thread that is always busy, against release 0.6.
+"""A vLLM worker's transfers beside a Python thread that is always busy, against the last release.
 
-That release ran its transfers in the engine's own process. `busy_engine_probe.py` has both sides.
+`busy_engine_probe.py` has the worker.
 """
 
 from __future__ import annotations
@@ -16,16 +16,13 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.engine_load import HOST_KEYS, TCP
-from benchmarks.last_release import find_released_tree
+from benchmarks.last_release import VERSION, find_released_tree
 from benchmarks.loads import choose_total_bytes
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress, measure_in_turns
 from benchmarks.peers import ROOT, NotInstalledError
 from benchmarks.systems import PATHS
 
-RELEASE = "0.6"
-BUSY_GAINS_MIN = {HOST_KEYS: 1.7, TCP: 1.4}
-IDLE_GAIN_MIN = 0.9
+GAIN_MIN = 0.9
 GIL_SHARE_MIN = 0.8
 
 
@@ -71,13 +68,9 @@ def _compare_loads(
     ours: Callable[[str], Sample], released: Callable[[str], Sample], state: str, rounds: int
 ) -> tuple[Sample, float]:
     """Return our medians, and that of our rate relative to the release's in the same round."""
-    samples = []
-    gains = []
-    for number in range(rounds):
-        order = (released, ours) if number % 2 else (ours, released)
-        measured = {side: side(f"load {state}") for side in order}
-        samples.append(measured[ours])
-        gains.append(measured[ours].gb_per_s / measured[released].gb_per_s)
+    pairs = measure_in_turns(ours, released, rounds, f"load {state}")
+    samples = [new for new, _ in pairs]
+    gains = [new.gb_per_s / old.gb_per_s for new, old in pairs]
     return Sample(*map(median, zip(*samples, strict=True))), median(gains)
 
 
@@ -85,7 +78,7 @@ def measure_path(path: str, rounds: int) -> Result:
     total_bytes = choose_total_bytes()
     with (
         start_probe(str(ROOT), path, total_bytes) as ours,
-        start_probe(find_released_tree(RELEASE), path, total_bytes) as released,
+        start_probe(find_released_tree(), path, total_bytes) as released,
     ):
         busy, busy_gain = _compare_loads(ours, released, "busy", rounds)
         idle, idle_gain = _compare_loads(ours, released, "idle", rounds)
@@ -95,8 +88,8 @@ def measure_path(path: str, rounds: int) -> Result:
 
 def list_failures(path: str, result: Result) -> list[str]:
     bounds = {
-        "the load rate beside a busy thread": (result.busy_gain, BUSY_GAINS_MIN.get(path, 0)),
-        "the load rate without one": (result.idle_gain, IDLE_GAIN_MIN),
+        "the load rate beside a busy thread": (result.busy_gain, GAIN_MIN),
+        "the load rate without one": (result.idle_gain, GAIN_MIN),
         "the share of the GIL during loads": (result.load_share, GIL_SHARE_MIN),
         "the share of the GIL during stores": (result.store_share, GIL_SHARE_MIN),
     }
@@ -115,7 +108,7 @@ def run(size: RunSize) -> SectionResult:
     try:
         if find_spec("torch") is None:
             raise NotInstalledError("torch is missing: run `make torch`")
-        find_released_tree(RELEASE)
+        find_released_tree()
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
@@ -139,6 +132,6 @@ def run(size: RunSize) -> SectionResult:
     shares = "GIL left during loads", "During stores"
     section.tables = [
         Table("Loads in GB/s, and the busy thread's share of the GIL", (*head, *shares), rates),
-        Table(f"Load rate relative to release {RELEASE}", head, gains, is_published=False),
+        Table(f"Load rate relative to release {VERSION}", head, gains, is_published=False),
     ]
     return section

@@ -3,7 +3,7 @@
     python busy_engine_probe.py PATH TOTAL_BYTES
 
 For each line `load` or `store`, followed by `busy` or `idle`, it prints the GB/s and the busy
-thread's share of the GIL. It also runs in release 0.6, without stores.
+thread's share of the GIL. It also runs in the last release, and so uses that one's import paths.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
-from importlib import import_module
-from importlib.util import find_spec
 from itertools import count, cycle, islice
 from threading import Event
 from typing import Any
@@ -29,16 +27,18 @@ import torch
 from benchmarks.clusters import CELL, TENANT
 from benchmarks.engine_load import DATA_PATHS, HOST_KEYS, MIB, TCP, start_servers
 from pinfold.core.ids import group_id
-from pinfold.engines import loads
+from pinfold.engines import loads, stores, transfer_process
 from pinfold.engines.chunks import LOG, Chunks, Health
 from pinfold.engines.data_path import describe_data_path
-from pinfold.engines.jobs import Job
+from pinfold.engines.framing import pack_route
+from pinfold.engines.jobs import Job, Shard
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.paged import BlockCopier, Piece, TransferWindow
+from pinfold.engines.transfers import Transfers
 
 try:
     from tests.support.waiting import wait_until
-except ImportError:  # an earlier release runs this file
+except ImportError:  # the last release runs this file
     from tests.support.processes import wait_until
 
 CHUNK_BYTES = 4 * MIB
@@ -72,25 +72,12 @@ class StampCopier(BlockCopier):
             assert self.view_chunk(0, row)[-8:] == name_chunk(piece.block_ids[0])
 
 
-class ReleasedWorker:
-    def __init__(self, stack: ExitStack, options: dict[str, Any], _is_remote: bool) -> None:
-        self._chunks = stack.enter_context(closing(Chunks(**options)))
-        pipeline: Any = loads.LoadPipeline
-        self._loads = pipeline(self._chunks, make_window(), StampCopier(), THREADS, TIMEOUT_MS)
-
-    def load(self, numbers: Sequence[int], routes: Sequence[Any]) -> None:
-        self._chunks.add_routes(routes)
-        shards = [("", (TEMPLATE.make_key(name_chunk(n)), Piece(0, 0, [n]))) for n in numbers]
-        assert self._loads.start(Job("", True, None), shards).result()
-
-
-class CurrentWorker:
+class Worker:
     def __init__(self, stack: ExitStack, options: dict[str, Any], is_remote: bool) -> None:
-        process: Any = import_module("pinfold.engines.transfer_process")
         if is_remote:
-            flag, program = process.PROGRAM
-            process.PROGRAM = flag, f"{HIDE_UNIX_SOCKETS}; {program}"
-        transfers = import_module("pinfold.engines.transfers").Transfers(
+            flag, program = transfer_process.PROGRAM
+            transfer_process.PROGRAM = flag, f"{HIDE_UNIX_SOCKETS}; {program}"
+        transfers = Transfers(
             options,
             (make_window(), make_window()),
             [CHUNK_BYTES],
@@ -101,22 +88,18 @@ class CurrentWorker:
         )
         stack.callback(transfers.close)
         self._loads = loads.LoadPipeline(transfers, StampCopier())
-        stores = import_module("pinfold.engines.stores")
         self._stores = stores.StorePipeline(transfers, StampCopier(), PROMPT_CHUNKS, TIMEOUT_MS)
-        self._shard = import_module("pinfold.engines.jobs").Shard
-        self._pack_route = import_module("pinfold.engines.framing").pack_route
 
     def load(self, numbers: Sequence[int], routes: Sequence[Any]) -> None:
         shards = [
-            ("", self._shard(name_chunk(n), 0, Piece(0, 0, [n]), route=self._pack_route(route)))
+            ("", Shard(name_chunk(n), 0, Piece(0, 0, [n]), route=pack_route(route)))
             for n, route in zip(numbers, routes, strict=True)
         ]
         assert self._loads.start(Job("", True, None), TEMPLATE, shards).result()
 
     def store(self, numbers: Sequence[int]) -> None:
         shards = [
-            self._shard(name_chunk(n), 0, Piece(0, 0, [n]), parent=name_chunk(n - 1))
-            for n in numbers
+            Shard(name_chunk(n), 0, Piece(0, 0, [n]), parent=name_chunk(n - 1)) for n in numbers
         ]
         job = Job("", False, None)
         self._stores.start(job, TEMPLATE, shards)
@@ -181,8 +164,7 @@ def main(path: str, total_bytes: int) -> None:
         ranges = (range(first, first + PROMPT_CHUNKS) for first in count(1, PROMPT_CHUNKS))
         prompts = islice(ranges, total_bytes // CHUNK_BYTES // PROMPT_CHUNKS)
         hits = cycle([(numbers, store_prompt(scheduler, numbers)) for numbers in prompts])
-        kind = CurrentWorker if find_spec("pinfold.engines.transfers") else ReleasedWorker
-        worker: Any = kind(stack, options, is_remote)
+        worker = Worker(stack, options, is_remote)
         moves = {
             "load": lambda: worker.load(*next(hits)),
             "store": lambda: worker.store(next(ranges)),

@@ -1,4 +1,4 @@
-"""Runs one program with the real engines twice: in this checkout, and in a release."""
+"""Runs one program with the real engines twice: in this checkout, and in the last release."""
 
 from __future__ import annotations
 
@@ -80,9 +80,9 @@ def _wait_until_ready(process: subprocess.Popen[str]) -> Probe:
 
 
 @contextmanager
-def start_probes(release: str, module: str, *args: str) -> Iterator[tuple[Probe, Probe]]:
+def start_probes(module: str, *args: str) -> Iterator[tuple[Probe, Probe]]:
     """Yield this checkout's probe and the release's. Raises NotInstalledError."""
-    tree = find_released_tree(release)
+    tree = find_released_tree()
     for name in (*SHARED_FILES, f"benchmarks/{module}.py"):
         shutil.copy(ROOT / name, Path(tree, name))
     with (

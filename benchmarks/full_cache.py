@@ -180,7 +180,8 @@ def measure_loads(choose: ChooseBaselines, size: int, rounds: int) -> loads.Roun
     systems = list(dict.fromkeys(name for path in paths for name in (*choose(path), path)))
     # In a new process, because the threads of Mooncake's client would outlive the measurement.
     with ProcessPoolExecutor(1, get_process_context()) as pool:
-        arguments = systems, size, rounds, loads.choose_total_bytes()
+        length = loads.count_worker_chunks(size)
+        arguments = systems, size, length, rounds, loads.choose_total_bytes()
         return pool.submit(loads.measure_rounds, *arguments).result()
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
+from itertools import product
 from math import ceil
 from pathlib import Path
 from random import Random
@@ -26,22 +27,20 @@ from benchmarks.engine_load import (
     start_servers,
     write_stamps,
 )
-from benchmarks.last_release import start_released_servers
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
-from benchmarks.systems import choose_redis, compare_rates
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
+from benchmarks.systems import SIZES, choose_redis, compare_rates
 from pinfold.core.runs import RECOMMENDED_RUN
 
 CALL_BYTES = 32 * MIB
 """A vLLM worker loads up to this much per call, into a window that it reuses."""
+CALL_CHUNKS = 16
+"""The other size of a call, whatever that of its chunks."""
 TOTAL_BYTES_MIN = 256 * MIB
-PLAIN_TCP_SIZES = {MIB: "1 MiB", 4 * MIB: "4 MiB", 16 * MIB: "16 MiB"}
 RATIOS_MIN = {MIB: 1.05, 4 * MIB: 1.15, 16 * MIB: 1.15}
-"""The lowest rates over plain TCP relative to Redis, by chunk size."""
-RELEASE = "0.6"
-"""The last release whose nodes copy what they send over plain TCP."""
-RELEASED_TCP = f"{TCP} of release {RELEASE}"
-"""That release's servers, with the present client."""
+"""The lowest rates over plain TCP relative to Redis, by chunk size, in a worker's calls."""
+OTHER_CALLS_RATIO_MIN = 0.85
 NODE_CPU_RATIO_MAX = 0.5
+"""Relative to Redis. A node that copied what it sends would exceed this."""
 STARTS = 5
 """The servers are started this often, because the ratio differs by a tenth between two starts."""
 ROUNDS_PER_START = 5
@@ -97,8 +96,15 @@ def choose_total_bytes() -> int:
     return TOTAL_BYTES_MIN * ceil(2 * cache_bytes / TOTAL_BYTES_MIN)
 
 
-def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: int) -> Rounds:
-    length = min(RECOMMENDED_RUN, CALL_BYTES // size)
+def count_worker_chunks(size: int) -> int:
+    """Return how many chunks of this size a worker loads per call."""
+    return min(RECOMMENDED_RUN, CALL_BYTES // size)
+
+
+def measure_rounds(
+    systems: Sequence[str], size: int, length: int, rounds: int, total_bytes: int
+) -> Rounds:
+    """Time calls that load `length` chunks of `size` bytes."""
     memory = pinfold.shared_buffer(length * size)  # huge pages, like a worker's window
     memory[:] = Random(0).randbytes(len(memory))
     window = [memory[offset : offset + size] for offset in range(0, len(memory), size)]
@@ -107,12 +113,8 @@ def measure_rounds(systems: Sequence[str], size: int, rounds: int, total_bytes: 
     with ExitStack() as stack:
         timers = {}
         for system in systems:
-            if system == RELEASED_TCP:
-                servers = stack.enter_context(start_released_servers(RELEASE, 2 * total_bytes))
-                client = PinfoldClient(TCP, servers.address, memory)
-            else:
-                servers = stack.enter_context(start_servers(system, 2 * total_bytes))
-                client = CLIENTS[system](system, servers.address, memory)
+            servers = stack.enter_context(start_servers(system, 2 * total_bytes))
+            client = CLIENTS[system](system, servers.address, memory)
             if isinstance(client, PinfoldClient):
                 client.run = RECOMMENDED_RUN
                 stack.enter_context(client.cache)
@@ -131,23 +133,26 @@ def _compare_with_redis(results: Rounds) -> float:
     return compare_rates(*[[each.gb_per_s for each in results[name]] for name in names])
 
 
-def _compare_node_cpu(results: Rounds) -> float:
-    names = TCP, RELEASED_TCP
-    return compare_rates(*[[each.node_s_per_gb for each in results[name]] for name in names])
+def _find_server_cpu(results: Rounds, systems: Sequence[str]) -> float:
+    """Return the lowest of the systems' medians."""
+    return min(median(each.node_s_per_gb for each in results[name]) for name in systems)
 
 
-def list_failures(results: Rounds, size: int) -> list[str]:
-    """Return the ratios that miss their bound. A baseline that was not measured has none."""
+def _name_call(size: int, length: int) -> str:
+    return f"{length} chunks of {size // MIB} MiB"
+
+
+def list_failures(results: Rounds, size: int, length: int) -> list[str]:
     failures = []
-    case = f"Plain TCP loads, {size // KIB} KiB"
-    if results.keys() >= set(choose_redis(TCP)):
-        ratio = _compare_with_redis(results)
-        if ratio < (lowest := RATIOS_MIN[size]):
-            failures.append(f"{case}: {ratio:.2f} of Redis, below {lowest}")
-    if RELEASED_TCP in results and (ratio := _compare_node_cpu(results)) > NODE_CPU_RATIO_MAX:
+    case = f"Plain TCP loads, {_name_call(size, length)}"
+    rate = _compare_with_redis(results)
+    lowest = RATIOS_MIN[size] if length == count_worker_chunks(size) else OTHER_CALLS_RATIO_MIN
+    if rate < lowest:
+        failures.append(f"{case}: {rate:.2f} of Redis, below {lowest}")
+    cpu = _find_server_cpu(results, [TCP]) / _find_server_cpu(results, choose_redis(TCP))
+    if cpu > NODE_CPU_RATIO_MAX:
         failures.append(
-            f"{case}: the node needs {ratio:.2f} of the CPU time of release {RELEASE}, "
-            f"above {NODE_CPU_RATIO_MAX}"
+            f"{case}: the node needs {cpu:.2f} of Redis's CPU time, above {NODE_CPU_RATIO_MAX}"
         )
     return failures
 
@@ -155,48 +160,45 @@ def list_failures(results: Rounds, size: int) -> list[str]:
 def _list_installed(result: SectionResult, systems: Sequence[str]) -> Sequence[str]:
     """Return the systems if they can run. Otherwise note why they cannot, and return none."""
     try:
-        measure_rounds(systems, MIB, 0, CALL_BYTES)
+        measure_rounds(systems, MIB, CALL_CHUNKS, 0, CALL_BYTES)
     except peers.NotInstalledError as error:
         result.missing.append(str(error))
         return ()
     return systems
 
 
-def _format_server_cpu(results: Rounds, systems: Sequence[str]) -> str:
-    """Return the lowest of the systems' medians."""
-    medians = [median(each.node_s_per_gb for each in results[name]) for name in systems]
-    return f"{min(medians):.2f}" if medians else "-"
+def _format_cells(results: Rounds, redis: Sequence[str]) -> tuple[str, ...]:
+    node_cpu = format_figure(_find_server_cpu(results, [TCP]))
+    if not redis:
+        return "-", node_cpu, "-"
+    redis_cpu = format_figure(_find_server_cpu(results, redis))
+    return format_figure(_compare_with_redis(results)), node_cpu, redis_cpu
 
 
 def run(size: RunSize) -> SectionResult:
     starts, rounds = (STARTS, ROUNDS_PER_START) if size is FULL else (1, 1)
-    result = SectionResult(
-        f"One engine loads {CALL_BYTES // MIB} MiB per call, from {choose_total_bytes() // MIB} "
-        f"MiB of prompts; medians of {starts * rounds} interleaved rounds."
+    head = "One call", "Rate relative to Redis", "Node's CPU s/GB", "Redis's CPU s/GB"
+    published = Table("Loads over plain TCP", head, [])
+    repeated = Table("Loads that `full_cache` also measures", head, [], is_published=False)
+    section = SectionResult(
+        f"One engine loads {CALL_BYTES // MIB} MiB or {CALL_CHUNKS} chunks per call, from "
+        f"{choose_total_bytes() // MIB} MiB of prompts; medians of {starts * rounds} interleaved "
+        "rounds.",
+        tables=[published, repeated],
     )
-    redis = _list_installed(result, choose_redis(TCP))
-    released = _list_installed(result, [RELEASED_TCP])
-    costs = []
-    ratios = []
-    for chunk_size, label in PLAIN_TCP_SIZES.items():
-        log_progress(f"  {label}")
-        systems = [*redis, TCP, *released]
+    redis = _list_installed(section, choose_redis(TCP))
+    systems = [*redis, TCP]
+    for chunk_size, is_worker in product(RATIOS_MIN, (True, False)):
+        length = count_worker_chunks(chunk_size) if is_worker else CALL_CHUNKS
+        name = _name_call(chunk_size, length)
+        log_progress(f"  {name}")
         results: Rounds = {system: [] for system in systems}
         for _ in range(starts):
-            measured = measure_rounds(systems, chunk_size, rounds, choose_total_bytes())
+            measured = measure_rounds(systems, chunk_size, length, rounds, choose_total_bytes())
             for system in systems:
                 results[system] += measured[system]
-        costs.append(
-            (label, _format_server_cpu(results, [TCP]), _format_server_cpu(results, redis))
-        )
-        rate = f"{_compare_with_redis(results):.2f}" if redis else "-"
-        node_cpu = f"{_compare_node_cpu(results):.2f}" if released else "-"
-        ratios.append((label, rate, node_cpu))
-        result.failures += list_failures(results, chunk_size) if size is FULL else []
-    cost_head = "Chunk size", "pinfold's node", "Redis"
-    ratio_head = "Chunk size", "Rate relative to Redis", f"Node's CPU relative to release {RELEASE}"
-    result.tables = [
-        Table("The server's CPU seconds per GB of plain TCP loads", cost_head, costs),
-        Table("Loads over plain TCP", ratio_head, ratios, is_published=False),
-    ]
-    return result
+        table = repeated if is_worker and chunk_size in SIZES else published
+        table.rows.append((name, *_format_cells(results, redis)))
+        if redis and size is FULL:
+            section.failures += list_failures(results, chunk_size, length)
+    return section

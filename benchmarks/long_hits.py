@@ -1,4 +1,4 @@
-"""The time until a hit is usable in vLLM on a busy device, against release 0.7.
+"""The time until a hit is usable in vLLM on a busy device, against the last release.
 
 `long_hits_probe.py` has the engine and its simulated device.
 """
@@ -10,10 +10,9 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.engine_probes import start_probes
+from benchmarks.last_release import VERSION
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from benchmarks.peers import NotInstalledError
-
-RELEASE = "0.7"
 
 
 class Case(NamedTuple):
@@ -60,11 +59,11 @@ def list_failures(case: Case, ours: Result, released: Result) -> list[str]:
     failures = []
     gain = compute_gain(ours, released)
     if gain < case.gain_min:
-        failures.append(f"{gain:.2f} times the speed of {RELEASE}, below {case.gain_min}")
+        failures.append(f"{gain:.2f} times the speed of {VERSION}, below {case.gain_min}")
     if ours.lost_hits:
         failures.append(f"{ours.lost_hits} hits were lost")
     if ours.dropped_shards > released.dropped_shards:
-        failures.append(f"{ours.dropped_shards} shards were dropped, more than in {RELEASE}")
+        failures.append(f"{ours.dropped_shards} shards were dropped, more than in {VERSION}")
     return [f"{case.name}: {failure}" for failure in failures]
 
 
@@ -79,15 +78,15 @@ def run(_size: RunSize) -> SectionResult:
     )
     head = "Hit tokens; step; steps per request", "Median", "Worst", "Floor", "Dropped stores"
     times = Table("Seconds from a request's arrival until its hit is usable", head, [])
-    gains = Table(f"Release {RELEASE}", (*head, "Gain since"), [], is_published=False)
+    gains = Table(f"Release {VERSION}", (*head, "Gain since"), [], is_published=False)
     hits = json.dumps([(case.requests, case.hit_tokens) for case in CASES])
     try:
-        with start_probes(RELEASE, "long_hits_probe", hits) as probes:
+        with start_probes("long_hits_probe", hits) as probes:
             for case in CASES:
                 ours, released = (Result(**probe(case._asdict())) for probe in probes)
                 log_progress(
                     f"  {case.name}: {ours.busy_cores:.1f} cores were busy, and "
-                    f"{released.busy_cores:.1f} with {RELEASE}"
+                    f"{released.busy_cores:.1f} with {VERSION}"
                 )
                 section.failures += list_failures(case, ours, released)
                 gain = compute_gain(ours, released)

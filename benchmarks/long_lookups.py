@@ -1,29 +1,23 @@
-"""The CPU time of an agent prompt's lookup in vLLM and SGLang, against release 0.7."""
+"""The CPU time of an agent prompt's lookup in vLLM and SGLang, against the last release."""
 
 from __future__ import annotations
 
 from statistics import median
 
 from benchmarks.engine_probes import start_probes
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.last_release import VERSION
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress, measure_in_turns
 from benchmarks.peers import NotInstalledError
 
-RELEASE = "0.7"
 GAIN_MIN = 1.25
 ENGINES = "vLLM", "SGLang"
 
 
 def compare_lookups(engine: str, size: RunSize) -> tuple[float, float]:
     """Return the medians of our CPU milliseconds per lookup, and of the gain in each round."""
-    times_ms = []
-    gains = []
-    with start_probes(RELEASE, "long_lookups_probe", engine) as (ours, released):
-        for number in range(size.rounds):
-            order = (released, ours) if number % 2 else (ours, released)
-            measured_ms = {probe: probe(size.slice_s) for probe in order}
-            times_ms.append(measured_ms[ours])
-            gains.append(measured_ms[released] / measured_ms[ours])
-    return median(times_ms), median(gains)
+    with start_probes("long_lookups_probe", engine) as (ours, released):
+        times_ms = measure_in_turns(ours, released, size.rounds, size.slice_s)
+    return median(new for new, _ in times_ms), median(old / new for new, old in times_ms)
 
 
 def run(size: RunSize) -> SectionResult:
@@ -32,7 +26,7 @@ def run(size: RunSize) -> SectionResult:
         f"SGLang one rank's pages of 64 tokens. Medians of {size.rounds} interleaved rounds."
     )
     times = Table("CPU time of the engine and the servers", ("Engine", "ms per lookup"), [])
-    gains = Table(f"Speed relative to {RELEASE}", ("Engine", "Ratio"), [], is_published=False)
+    gains = Table(f"Speed relative to {VERSION}", ("Engine", "Ratio"), [], is_published=False)
     for engine in ENGINES:
         log_progress(f"  {engine}")
         try:
@@ -44,7 +38,7 @@ def run(size: RunSize) -> SectionResult:
         gains.rows.append((engine, f"{gain:.2f}"))
         if gain < GAIN_MIN:
             section.failures.append(
-                f"{engine}: a lookup has {gain:.2f} times the speed of {RELEASE}, below {GAIN_MIN}"
+                f"{engine}: a lookup has {gain:.2f} times the speed of {VERSION}, below {GAIN_MIN}"
             )
     section.tables = [times, gains]
     return section

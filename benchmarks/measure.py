@@ -11,13 +11,16 @@ import platform
 import sys
 import sysconfig
 from collections.abc import Callable
+from decimal import Decimal
 from statistics import median
 from time import perf_counter, perf_counter_ns
-from typing import Any
+from typing import Any, TypeVar
 
 from attrs import define, field
 
 from pinfold.workloads.report import LatencyHistogram
+
+Result = TypeVar("Result")
 
 
 @define(frozen=True)
@@ -164,8 +167,26 @@ def describe_python() -> str:
     return f"Python {platform.python_version()}{note}"
 
 
+def format_figure(value: float) -> str:
+    """Return two significant digits, because a timed result varies too much for a third."""
+    rounded = Decimal(f"{value:.1e}")
+    return f"{rounded:,f}"
+
+
 def log_progress(message: str) -> None:
     print(message, file=sys.stderr, flush=True)
+
+
+def measure_in_turns(
+    ours: Callable[..., Result], baseline: Callable[..., Result], rounds: int, *arguments: object
+) -> list[tuple[Result, Result]]:
+    """Return our result and the baseline's for each round. Which one goes first alternates."""
+    results = []
+    for number in range(rounds):
+        order = (baseline, ours) if number % 2 else (ours, baseline)
+        measured = {side: side(*arguments) for side in order}
+        results.append((measured[ours], measured[baseline]))
+    return results
 
 
 def compare_systems(

@@ -1,4 +1,4 @@
-"""An SGLang rank's load rate on its node's host and over a delayed link, against release 0.7."""
+"""An SGLang rank's loads on its node's host and over a delayed link, against the last release."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.engine_probes import start_probes
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.last_release import VERSION
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress, measure_in_turns
 from benchmarks.peers import NotInstalledError
 
-RELEASE = "0.7"
 ROUNDS = 5
 
 
@@ -29,20 +29,14 @@ def compare_loads(link: Link, size: RunSize) -> tuple[float, float]:
     """Return the medians of our GB/s, and of the gain in each round."""
     if link.round_trip_s and (os.geteuid() or not shutil.which("ip")):
         raise NotInstalledError("the delayed link needs root and iproute2")
-    rates = []
-    gains = []
-    with start_probes(RELEASE, "sglang_loads_probe", str(link.round_trip_s)) as (ours, released):
-        for number in range(ROUNDS):
-            order = (released, ours) if number % 2 else (ours, released)
-            measured = {probe: probe(size.slice_s) for probe in order}
-            rates.append(measured[ours])
-            gains.append(measured[ours] / measured[released])
-    return median(rates), median(gains)
+    with start_probes("sglang_loads_probe", str(link.round_trip_s)) as (ours, released):
+        rates = measure_in_turns(ours, released, ROUNDS, size.slice_s)
+    return median(new for new, _ in rates), median(new / old for new, old in rates)
 
 
 def run(size: RunSize) -> SectionResult:
     rates = Table("One rank's loads", ("Path", "GB/s"), [])
-    gains = Table(f"Rate relative to {RELEASE}", ("Path", "Ratio"), [], is_published=False)
+    gains = Table(f"Rate relative to {VERSION}", ("Path", "Ratio"), [], is_published=False)
     section = SectionResult(
         "Sustained loads of 128 pages of 2.25 MiB into SGLang's host pool, without an engine. "
         f"Medians of {ROUNDS} interleaved rounds.",
@@ -59,7 +53,7 @@ def run(size: RunSize) -> SectionResult:
         gains.rows.append((link.name, f"{gain:.2f}"))
         if gain < link.gain_min:
             section.failures.append(
-                f"{link.name}: SGLang loads at {gain:.2f} times the rate of {RELEASE}, "
+                f"{link.name}: SGLang loads at {gain:.2f} times the rate of {VERSION}, "
                 f"below {link.gain_min}"
             )
     return section

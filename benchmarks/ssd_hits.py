@@ -1,14 +1,14 @@
-"""A hit of several runs from the SSD of the reader's own host, against release 0.7."""
+"""A hit of several runs from the SSD of the reader's own host, against the last release."""
 
 from __future__ import annotations
 
 from statistics import median
 
 from benchmarks.engine_probes import start_probes
-from benchmarks.measure import RunSize, SectionResult, Table
+from benchmarks.last_release import VERSION
+from benchmarks.measure import RunSize, SectionResult, Table, measure_in_turns
 from benchmarks.peers import NotInstalledError
 
-RELEASE = "0.7"
 CPU_RATIO_MAX = 0.6
 RATE_RATIO_MIN = 0.9
 DISK_READS_MAX = 1.05
@@ -24,13 +24,9 @@ def run(size: RunSize) -> SectionResult:
         "Three runs of 32 chunks of 10 MiB, on a node with free DRAM. After the lookup, four "
         f"threads load three chunks at a time. Medians of {size.rounds} interleaved rounds."
     )
-    rounds = []
     try:
-        with start_probes(RELEASE, "ssd_hits_probe") as (ours, released):
-            for number in range(size.rounds):
-                order = (released, ours) if number % 2 else (ours, released)
-                measured = {probe: probe() for probe in order}
-                rounds.append((measured[ours], measured[released]))
+        with start_probes("ssd_hits_probe") as (ours, released):
+            rounds = measure_in_turns(ours, released, size.rounds)
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
@@ -42,13 +38,13 @@ def run(size: RunSize) -> SectionResult:
     section.tables = [
         Table("A hit from the host's SSD", ("Figure", "Value"), _format_rows(figures)),
         Table(
-            f"Relative to {RELEASE}", ("Figure", "Ratio"), _format_rows(ratios), is_published=False
+            f"Relative to {VERSION}", ("Figure", "Ratio"), _format_rows(ratios), is_published=False
         ),
     ]
     if ratios["cpu_s_per_gb"] > CPU_RATIO_MAX:
-        section.failures.append(f"an SSD hit takes over {CPU_RATIO_MAX} of {RELEASE}'s CPU time")
+        section.failures.append(f"an SSD hit takes over {CPU_RATIO_MAX} of {VERSION}'s CPU time")
     if ratios["gb_per_s"] < RATE_RATIO_MIN:
-        section.failures.append(f"an SSD hit has less than {RATE_RATIO_MIN} of {RELEASE}'s rate")
+        section.failures.append(f"an SSD hit has less than {RATE_RATIO_MIN} of {VERSION}'s rate")
     if figures["disk_reads"] > DISK_READS_MAX:
         section.failures.append("an SSD hit reads bytes from the disk twice")
     return section

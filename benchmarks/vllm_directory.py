@@ -1,10 +1,8 @@
 """The directory's CPU time for the real calls of `PinfoldConnector`, on a full cache.
 
     build/engines/bin/python -m benchmarks.vllm_directory fleet
-    build/engines/bin/python -m benchmarks.vllm_directory compare
 
-`fleet` prints the table for sizing a fleet. `compare` measures a request with 120 cached and 8 new
-chunks in 8 shards, interleaved with release 0.5, and exits with 1 if the ratio misses its limit.
+It prints the table for sizing a fleet.
 
 vLLM's real scheduler and a worker per rank run without a model. So that agent prompts fit into one
 host, shards and the limits in bytes are divided by `SCALE`, which keeps the number of messages.
@@ -15,30 +13,23 @@ daily totals.
 from __future__ import annotations
 
 import argparse
-import shutil
-import sys
 from itertools import accumulate
-from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import log_progress
-from pinfold.engines import loads  # release 0.5 has only this path
+from pinfold.engines.transfer import loads
 from pinfold.engines.vllm import worker
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.compatibility.releases import COMMITS, ROOT, extract_release, run_python
 from tests.engines.modelless import Model, start_modelless_engine
 
-RATIO_MAX: Final = 0.35
 SCALE: Final = 256
 SCALED_GIB: Final = 2**30 // SCALE
 ROUNDS: Final = 5
 ATTEMPTS: Final = 3 * ROUNDS
 """A cache this small sometimes evicts a part of a conversation between its turns."""
-PAIRS: Final = 3
 CACHED_CONVERSATIONS: Final = 8
 STEP_TOKENS: Final = 8_192
 """The default of `vllm serve` on an H100."""
@@ -59,7 +50,6 @@ class Workload(NamedTuple):
 CHAT: Final = Workload("Chat", 0, (4_096, 4_096))
 AGENT: Final = Workload("Agent", 77_568, (5_376,))
 """The means of 63 recorded coding sessions."""
-LONG_HIT: Final = Workload("Long hit", 120 * 256, (8 * 256,))
 
 
 class Case(NamedTuple):
@@ -123,7 +113,7 @@ def measure_conversation_us(case: Case) -> float:
     raise RuntimeError(f"only {len(costs_us)} of {ATTEMPTS} conversations got all their hits")
 
 
-def print_fleet_table() -> int:
+def print_fleet_table() -> None:
     print("| Prompts | Model | Shards | Tokens per chunk | µs per new token | GPUs |")
     print("|---|---|--:|--:|--:|--:|")
     for case in FLEET:
@@ -135,46 +125,16 @@ def print_fleet_table() -> int:
             f"| {token_us:.1f} | {gpus:.0f} |",
             flush=True,
         )
-    return 0
 
 
-def print_long_hit_ms() -> int:
-    print(measure_conversation_us(Case(LONG_HIT, "8B", 8)) / 1_000)
-    return 0
-
-
-def compare_with_release() -> int:
-    def measure_ms(tree: Path) -> float:
-        return float(run_python(tree, "-m", "benchmarks.vllm_directory", "once").split()[-1])
-
-    ratios = []
-    with TemporaryDirectory() as folder:
-        release = Path(extract_release(COMMITS["0.5"], folder))
-        for name in ("benchmarks/vllm_directory.py", "tests/engines/modelless.py"):
-            shutil.copy(ROOT / name, release / name)
-        for _ in range(PAIRS):
-            old_ms = measure_ms(release)
-            new_ms = measure_ms(ROOT)
-            ratios.append(new_ms / old_ms)
-            print(f"{new_ms:.1f} ms, and {old_ms:.1f} ms in 0.5", flush=True)
-    print(f"ratio {median(ratios):.2f} (limit {RATIO_MAX})")
-    return int(median(ratios) > RATIO_MAX)
-
-
-PARTS: Final = {
-    "fleet": print_fleet_table,
-    "compare": compare_with_release,
-    "once": print_long_hit_ms,
-}
-
-
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("part", choices=PARTS)
-    return PARTS[parser.parse_args().part]()
+    parser.add_argument("part", nargs="?", choices=["fleet"])
+    parser.parse_args()
+    print_fleet_table()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -146,36 +146,37 @@ def test_page_gets_only_the_published_tables_before_the_command(tmp_path) -> Non
 
 @pytest.mark.processes
 def test_loads_benchmark_measures_each_round() -> None:
-    results = loads.measure_rounds([engine_load.TCP], 128 << 10, 2, 8 << 20)
+    results = loads.measure_rounds([engine_load.TCP], 128 << 10, 16, 2, 8 << 20)
     assert [min(each) > 0 for each in results[engine_load.TCP]] == [True, True]
 
 
 @pytest.mark.parametrize(
-    ("mib", "rate", "cpu", "failures"),
+    ("mib", "chunks", "rate", "cpu", "failures"),
     [
-        (1, 106, 49, 0),
-        (1, 104, 49, 1),
-        (4, 116, 49, 0),
-        (4, 114, 49, 1),
-        (16, 114, 49, 1),
-        (16, 116, 51, 1),
+        (1, 32, 106, 49, 0),
+        (1, 32, 104, 49, 1),
+        (1, 16, 86, 49, 0),
+        (1, 16, 84, 49, 1),
+        (4, 8, 116, 49, 0),
+        (4, 8, 114, 49, 1),
+        (16, 2, 114, 49, 1),
+        (16, 2, 116, 51, 1),
     ],
 )
-def test_loads_benchmark_fails_beyond_its_bounds(mib, rate, cpu, failures) -> None:
+def test_loads_benchmark_fails_beyond_its_bounds(mib, chunks, rate, cpu, failures) -> None:
     results = {
         engine_load.TCP: [loads.Round(rate, cpu)],
-        engine_load.REDIS_PY: [loads.Round(50, 1)],
-        engine_load.REDIS_ZERO_COPY: [loads.Round(100, 1)],
-        loads.RELEASED_TCP: [loads.Round(900, 100)],
+        engine_load.REDIS_PY: [loads.Round(50, 100)],
+        engine_load.REDIS_ZERO_COPY: [loads.Round(100, 200)],
     }
-    assert len(loads.list_failures(results, mib << 20)) == failures
+    assert len(loads.list_failures(results, mib << 20, chunks)) == failures
 
 
 @pytest.mark.parametrize(
-    "miss", [{}, {"busy_gain": 1.3}, {"idle_gain": 0.8}, {"load_share": 0.7}, {"store_share": 0.7}]
+    "miss", [{}, {"busy_gain": 0.8}, {"idle_gain": 0.8}, {"load_share": 0.7}, {"store_share": 0.7}]
 )
 def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
-    result = busy_engine.Result(1, 1.4, 1, 0.9, 0.8, 0.8)._replace(**miss)
+    result = busy_engine.Result(1, 0.9, 1, 0.9, 0.8, 0.8)._replace(**miss)
     assert len(busy_engine.list_failures(engine_load.TCP, result)) == len(miss)
 
 
