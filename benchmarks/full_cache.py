@@ -64,13 +64,21 @@ MIX_ROUNDS = 3
 """Each round fills every system's cache several times. `--compare` gives one cell more rounds."""
 RELEASE_RATIO_MIN = 0.85
 """A full run fails if a cell is below this ratio to the last release."""
-KEYS_RATIOS_MIN = {(HOST_KEYS, HOST): 0.8, (TCP_KEYS, TCP): 0.4}
-"""It also fails if a site with access keys keeps less than this share of the throughput."""
+KEYS_RATIO_MIN = 0.8
+"""It also fails if a site with access keys keeps less than this share of one host's throughput."""
+TLS_MIX_RATIOS_MIN = {256 * KIB: 0.35, 2 * MIB: 0.8, 16 * MIB: 1.0}
+"""The lowest encrypted throughput relative to Redis over TLS, by chunk size."""
+TLS_LOAD_RATIO_MIN = 1.0
+"""The same for loads alone."""
 LOAD_CHUNKS = 16
 LOAD_REPEATS = 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
 """One measurement per round, by system, chunk size and hit percentage."""
 ChooseBaselines = Callable[[str], Sequence[str]]
+PEER_TITLES: dict[ChooseBaselines, str] = {
+    choose_redis: "Throughput relative to Redis, over TLS where pinfold encrypts (GB/s)",
+    choose_mooncake: "Throughput relative to Mooncake Store over TCP",
+}
 
 
 def measure_floor(size: int) -> float:
@@ -147,17 +155,24 @@ def list_failures(runs: Runs) -> list[str]:
         (system, [system + RELEASED], size, percent, RELEASE_RATIO_MIN)
         for system, size, percent in product(PINFOLD, SIZES, HIT_PERCENTS)
     ]
-    floors += [
-        (system, [without_keys], size, percent, lowest)
-        for (system, without_keys), lowest in KEYS_RATIOS_MIN.items()
-        for size, percent in product(SIZES, HIT_PERCENTS)
-    ]
+    for size, percent in product(SIZES, HIT_PERCENTS):
+        floors.append((HOST_KEYS, [HOST], size, percent, KEYS_RATIO_MIN))
+        floors.append((TCP_KEYS, REDIS_TLS, size, percent, TLS_MIX_RATIOS_MIN[size]))
     return [
         f"{SYSTEMS[system]}, {SIZES[size]}, {percent}% hits: {ratio} of "
         f"{' or '.join(baselines)}, below {lowest}"
         for system, baselines, size, percent, lowest in floors
         if (ratio := format_ratio(runs, system, baselines, size, percent)) != "-"
         and float(ratio) < lowest
+    ]
+
+
+def list_load_failures(loaded: dict[int, loads.Rounds]) -> list[str]:
+    return [
+        f"{SYSTEMS[TCP_KEYS]}, {SIZES[size]}, loads alone: {ratio:.2f} of Redis over TLS, "
+        f"below {TLS_LOAD_RATIO_MIN}"
+        for size, rounds in loaded.items()
+        if (ratio := loads.compare_with_redis(rounds, TCP_KEYS)) < TLS_LOAD_RATIO_MIN
     ]
 
 
@@ -185,9 +200,7 @@ def measure_loads(choose: ChooseBaselines, size: int, rounds: int) -> loads.Roun
         return pool.submit(loads.measure_rounds, *arguments).result()
 
 
-def build_peer_table(
-    title: str, choose: ChooseBaselines, runs: Runs, loaded: dict[int, loads.Rounds]
-) -> Table:
+def build_peer_table(choose: ChooseBaselines, runs: Runs, loaded: dict[int, loads.Rounds]) -> Table:
     """Show loads alone beside the mixes, each as a ratio to the baselines and in GB/s."""
 
     def format_cell(*rates: list[float]) -> str:
@@ -203,27 +216,20 @@ def build_peer_table(
         ]
         rows.append((f"{PATHS[path]}, {SIZES[size]}", *cells))
     mixes = [f"Mixed, {percent}% hits" for percent in reversed(HIT_PERCENTS)]
-    return Table(title, ("Path and chunk size", "Loads alone", *mixes), rows)
+    return Table(PEER_TITLES[choose], ("Path and chunk size", "Loads alone", *mixes), rows)
 
 
-def compare_with_peers(runs: Runs, rounds: int) -> list[Table]:
-    """Measure loads alone for the peers that `runs` has, and return a table for each."""
-    titles: dict[ChooseBaselines, str] = {
-        choose_redis: "Throughput relative to Redis, over TLS where pinfold encrypts (GB/s)",
-        choose_mooncake: "Throughput relative to Mooncake Store over TCP (GB/s)",
+def measure_loads_by_size(
+    choose: ChooseBaselines, runs: Runs, rounds: int
+) -> dict[int, loads.Rounds]:
+    """Measure loads alone for the sizes at which `runs` has this peer."""
+    baselines = {name for path in PATHS for name in choose(path)}
+    log_progress(f"  loads alone: {', '.join(sorted(baselines))}")
+    return {
+        size: measure_loads(choose, size, rounds)
+        for size in SIZES
+        if all((name, size, HIT_PERCENTS[0]) in runs for name in baselines)
     }
-    tables = []
-    for choose, title in titles.items():
-        baselines = {name for path in PATHS for name in choose(path)}
-        sizes = [
-            size
-            for size in SIZES
-            if all((name, size, HIT_PERCENTS[0]) in runs for name in baselines)
-        ]
-        log_progress(f"  loads alone: {', '.join(sorted(baselines))}")
-        if loaded := {size: measure_loads(choose, size, rounds) for size in sizes}:
-            tables.append(build_peer_table(title, choose, runs, loaded))
-    return tables
 
 
 def format_rate(rounds: Sequence[Measurement]) -> str:
@@ -310,17 +316,19 @@ def run(size: RunSize) -> SectionResult:
         systems = [each for each in SYSTEMS if each != MOONCAKE or chunk_size >= MIB]
         missing |= measure_round(runs, systems, chunk_size, number, seconds)
     load_rounds = FULL.rounds if size is FULL else 1
+    loaded = {choose: measure_loads_by_size(choose, runs, load_rounds) for choose in PEER_TITLES}
+    failures = list_failures(runs) + list_load_failures(loaded[choose_redis])
     return SectionResult(
         f"Medians of {load_rounds} interleaved rounds for loads alone, and of {rounds} for mixes.",
         tables=[
-            *compare_with_peers(runs, load_rounds),
+            *[build_peer_table(choose, runs, each) for choose, each in loaded.items() if each],
             build_floor_table(floors),
             build_release_table(runs),
             build_rate_table(runs),
             measure_tcp_loads(rounds),
         ],
         missing=sorted(missing),
-        failures=list_failures(runs) if size is FULL else [],
+        failures=failures if size is FULL else [],
     )
 
 

@@ -128,8 +128,8 @@ def measure_rounds(
     return results
 
 
-def _compare_with_redis(results: Rounds) -> float:
-    names = TCP, *choose_redis(TCP)
+def compare_with_redis(results: Rounds, system: str) -> float:
+    names = system, *choose_redis(system)
     return compare_rates(*[[each.gb_per_s for each in results[name]] for name in names])
 
 
@@ -145,7 +145,7 @@ def _name_call(size: int, length: int) -> str:
 def list_failures(results: Rounds, size: int, length: int) -> list[str]:
     failures = []
     case = f"Plain TCP loads, {_name_call(size, length)}"
-    rate = _compare_with_redis(results)
+    rate = compare_with_redis(results, TCP)
     lowest = RATIOS_MIN[size] if length == count_worker_chunks(size) else OTHER_CALLS_RATIO_MIN
     if rate < lowest:
         failures.append(f"{case}: {rate:.2f} of Redis, below {lowest}")
@@ -172,7 +172,7 @@ def _format_cells(results: Rounds, redis: Sequence[str]) -> tuple[str, ...]:
     if not redis:
         return "-", node_cpu, "-"
     redis_cpu = format_figure(_find_server_cpu(results, redis))
-    return format_figure(_compare_with_redis(results)), node_cpu, redis_cpu
+    return format_figure(compare_with_redis(results, TCP)), node_cpu, redis_cpu
 
 
 def run(size: RunSize) -> SectionResult:

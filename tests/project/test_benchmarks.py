@@ -117,6 +117,20 @@ def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
     assert len(full_cache.list_failures(runs)) == failures
 
 
+@pytest.mark.parametrize(("rate", "failures"), [(99, 1), (101, 0)])
+def test_encrypted_rates_are_bounded_by_redis_over_tls_alone(rate, failures) -> None:
+    size = 16 << 20
+    rates = dict.fromkeys(full_cache.SYSTEMS, 900) | dict.fromkeys(engine_load.REDIS_TLS, 100)
+    rates[engine_load.TCP_KEYS] = rate
+    runs = {
+        (system, size, 80): [engine_load.Measurement(1, each, Counter(), Counter())]
+        for system, each in rates.items()
+    }
+    loaded = {size: {system: [loads.Round(each, 1)] for system, each in rates.items()}}
+    assert len(full_cache.list_failures(runs)) == failures
+    assert len(full_cache.list_load_failures(loaded)) == failures
+
+
 def test_encrypted_pinfold_is_compared_only_with_encrypted_peers() -> None:
     size = 2 << 20
     rates = dict.fromkeys(full_cache.SYSTEMS, 4) | dict.fromkeys(engine_load.REDIS_TLS, 1)
@@ -126,8 +140,8 @@ def test_encrypted_pinfold_is_compared_only_with_encrypted_peers() -> None:
         for percent in full_cache.HIT_PERCENTS
     }
     loaded = {size: {system: [loads.Round(2 * rate, 1)] for system, rate in rates.items()}}
-    redis = full_cache.build_peer_table("", full_cache.choose_redis, runs, loaded)
-    mooncake = full_cache.build_peer_table("", full_cache.choose_mooncake, runs, loaded)
+    redis = full_cache.build_peer_table(full_cache.choose_redis, runs, loaded)
+    mooncake = full_cache.build_peer_table(full_cache.choose_mooncake, runs, loaded)
     assert redis.rows[1:] == [
         ("Plain TCP, 2 MiB", "1.00 (8.0)", "1.00 (4.0)", "1.00 (4.0)"),
         ("Encrypted TCP, 2 MiB", "4.00 (8.0)", "4.00 (4.0)", "4.00 (4.0)"),
