@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from benchmarks.measure import FULL, RunSize, SectionResult, Table
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure
 from tests.deploy.containers import REQUIREMENTS, ContainerNetwork, can_run_containers
 from tests.deploy.deployments import (
     ENGINE_USER,
@@ -52,7 +52,9 @@ def run(size: RunSize) -> SectionResult:
         result.missing.append("helm is missing: see CONTRIBUTING.md")
     title = "An engine in its own namespaces and as another user, relative to a host process"
     result.tables.append(
-        Table(title, ("Settings", "Ratio"), [(name, f"{ratios[name]:.2f}") for name in ratios])
+        Table(
+            title, ("Settings", "Ratio"), [(name, format_figure(ratios[name])) for name in ratios]
+        )
     )
     result.failures = [
         f"{name}: {ratio:.2f} of a host process, below {RATIO_MIN}"

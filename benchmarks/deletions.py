@@ -8,7 +8,7 @@ from enum import Enum
 from statistics import median
 from typing import Any
 
-from benchmarks.measure import RunSize, SectionResult, Table
+from benchmarks.measure import RunSize, SectionResult, Table, format_figure
 from pinfold.core import events, orders
 from pinfold.core.commands import Spec
 from pinfold.core.effects import ReleaseInstance
@@ -97,7 +97,7 @@ def run(size: RunSize) -> SectionResult:
         rounds = [[node.measure_step_us() for node in nodes] for _ in range(size.rounds)]
         few_us, many_us = map(median, zip(*rounds, strict=True))
         ratio = many_us / few_us
-        rows.append((fault.value, round(few_us), round(many_us), f"{ratio:.2f}"))
+        rows.append((fault.value, *map(format_figure, (few_us, many_us, ratio))))
         if ratio > RATIO_MAX:
             failures.append(f"{fault.value}: a step costs {ratio:.1f} times as much")
     head = ("Fault", f"{FEW:,} deletions", f"{MANY:,} deletions", "Ratio")

@@ -49,7 +49,7 @@ from benchmarks.engine_load import (
     write_stamps,
 )
 from benchmarks.last_release import VERSION, measure_released_mixes
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.systems import PATHS, SIZES, SYSTEMS, choose_mooncake, choose_redis, compare_rates
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.settings.units import parse_size_bytes
@@ -201,10 +201,12 @@ def measure_loads(choose: ChooseBaselines, size: int, rounds: int) -> loads.Roun
 
 
 def build_peer_table(choose: ChooseBaselines, runs: Runs, loaded: dict[int, loads.Rounds]) -> Table:
-    """Show loads alone beside the mixes, each as a ratio to the baselines and in GB/s."""
+    """Show loads alone beside the mixes, each as a ratio to the baselines."""
 
     def format_cell(*rates: list[float]) -> str:
-        return f"{compare_rates(*rates):.2f} ({median(rates[0]):.1f})"
+        ratio = format_figure(compare_rates(*rates))
+        # Each peer has its own rounds, so a second table would give a second rate for one load.
+        return f"{ratio} ({median(rates[0]):.1f})" if choose is choose_redis else ratio
 
     rows = []
     for path, size in product(filter(choose, PATHS), loaded):

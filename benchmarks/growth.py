@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 from time import thread_time
 from typing import Any
 
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, OPERATIONS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import commands as commands
@@ -276,7 +276,7 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
         "bytes per group": round((read_resident_bytes() - before) / groups)
     }
     results["fill, ms"] = round(bench.longest_s * 1e3, 2)
-    results["restart, s"] = round(bench.measure_restart_s(folder), 2)
+    results["restart, s"] = round(bench.measure_restart_s(folder), 3)
     results |= {f"{kind}, us": value for kind, value in bench.measure_operations_us().items()}
     group = next(iter(bench.directory.state.groups))
     bench.send_command([commands.Pin(group)])
@@ -321,6 +321,10 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
     }
 
 
+def _format_largest(results: dict[str, float], prefix: str) -> str:
+    return format_figure(max(results[name] for name in results if name.startswith(prefix)))
+
+
 def run(size: RunSize) -> SectionResult:
     measured = []
     for groups in (FEW_GROUPS, size.groups):
@@ -336,7 +340,7 @@ def run(size: RunSize) -> SectionResult:
     for name, value in many.items():
         log_progress(f"  {name}: {few[name]} and {value}")
     rows = [
-        (label, *(max(each[name] for name in each if name.startswith(prefix)) for each in measured))
+        (label, _format_largest(few, prefix), _format_largest(many, prefix))
         for prefix, label in ROWS.items()
     ]
     head = ("Groups", f"{FEW_GROUPS:,}", f"{size.groups:,}")

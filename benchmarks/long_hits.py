@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.peers import NotInstalledError
 
 
@@ -69,7 +69,7 @@ def list_failures(case: Case, ours: Result, released: Result) -> list[str]:
 
 def _format_result(result: Result) -> tuple[str, ...]:
     times_s = median(result.waits_s), max(result.waits_s), result.floor_s
-    return *(f"{each:.2f}" for each in times_s), str(result.dropped_shards)
+    return *map(format_figure, times_s), str(result.dropped_shards)
 
 
 def run(_size: RunSize) -> SectionResult:
@@ -77,7 +77,7 @@ def run(_size: RunSize) -> SectionResult:
         "A 70B model on eight ranks, each with a simulated device and a link of 6 GB/s; one run."
     )
     head = "Hit tokens; step; steps per request", "Median", "Worst", "Floor", "Dropped stores"
-    times = Table("Seconds from a request's arrival until its hit is usable", head, [])
+    times = Table("Simulated seconds from a request's arrival until its hit is usable", head, [])
     gains = Table(f"Release {VERSION}", (*head, "Gain since"), [], is_published=False)
     hits = json.dumps([(case.requests, case.hit_tokens) for case in CASES])
     try:

@@ -6,7 +6,14 @@ from statistics import median
 
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress, measure_in_turns
+from benchmarks.measure import (
+    RunSize,
+    SectionResult,
+    Table,
+    format_figure,
+    log_progress,
+    measure_in_turns,
+)
 from benchmarks.peers import NotInstalledError
 
 GAIN_MIN = 1.25
@@ -34,7 +41,7 @@ def run(size: RunSize) -> SectionResult:
         except NotInstalledError as error:
             section.missing.append(str(error))
             return section
-        times.rows.append((engine, f"{cpu_ms:.0f}"))
+        times.rows.append((engine, format_figure(cpu_ms)))
         gains.rows.append((engine, f"{gain:.2f}"))
         if gain < GAIN_MIN:
             section.failures.append(

@@ -23,7 +23,7 @@ from typing import Any
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from benchmarks.measure import log_progress
+from benchmarks.measure import format_figure, log_progress
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import (
     ON_CPU,
@@ -160,10 +160,8 @@ def main() -> int:
         for engines in args.engines:
             (theirs, their_s), (ours, our_s) = measure_medians(engines, model, args)
             ratios.append(ours / theirs)
-            rows.append(
-                f"| {engines} | {ours:,} | {theirs:,} | {ours / theirs:.2f} | {our_s * 1e6:.0f} | "
-                f"{their_s * 1e6:.0f} | {our_s / their_s:.2f} |"
-            )
+            figures = ours, theirs, ours / theirs, our_s * 1e6, their_s * 1e6, our_s / their_s
+            rows.append(f"| {engines} | {' | '.join(map(format_figure, figures))} |")
     print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler µs/step | vLLM's | CPU ratio |")
     print("|---|---|---|---|---|---|---|", *rows, sep="\n")
     return int(min(ratios) < RATIO_MIN)

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.measure import FULL, RunSize, SectionResult, Table
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure
 from pinfold import Connection, LocalCache, embed
 from pinfold.backends.checksums import find_fastest_crc32
 
@@ -111,7 +111,7 @@ def run(size: RunSize) -> SectionResult:
     medians = {page_mib: measure_medians(page_mib, rounds) for page_mib in PAGES_BY_MIB}
     head = ("Operation", *[f"{count} pages of {mib} MiB" for mib, count in PAGES_BY_MIB.items()])
     rows = [
-        (name, *[round(costs[name], 1) for costs in medians.values()])
+        (name, *[format_figure(costs[name]) for costs in medians.values()])
         for name in medians[BOUNDED_MIB]
     ]
     library = "zlib" if find_fastest_crc32() is zlib.crc32 else "zlib-ng"

@@ -62,7 +62,8 @@ def read_table(page: str, marker: str) -> dict[str, dict[str, str]]:
 
 def draw_bars(page: str) -> Iterator[str]:
     for row, bar in enumerate(BARS, 2):
-        ratio = float(read_table(page, bar.marker)[bar.row][bar.column].split()[0])
+        text = read_table(page, bar.marker)[bar.row][bar.column].split()[0]
+        ratio = float(text)
         y = row * ROW_HEIGHT + 4
         length = log2(ratio) * PIXELS_PER_DOUBLING
         color = GAIN if ratio >= 1 else LOSS
@@ -71,7 +72,7 @@ def draw_bars(page: str) -> Iterator[str]:
             f'<rect x="{AXIS + min(0, length):.1f}" y="{y - 13}" width="{abs(length):.1f}" '
             f'height="16" fill="{color}"/>'
             f'<text x="{AXIS + max(0, length) + 6:.1f}" y="{y}" fill="{color}">'
-            f"{ratio:.{0 if ratio >= 10 else 2}f}&#215;</text>"
+            f"{text}&#215;</text>"
         )
     yield f'<path d="M{AXIS} {ROW_HEIGHT + 12}v{len(BARS) * ROW_HEIGHT}" stroke="#0f172a"/>'
 

@@ -9,7 +9,14 @@ from typing import NamedTuple
 
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress, measure_in_turns
+from benchmarks.measure import (
+    RunSize,
+    SectionResult,
+    Table,
+    format_figure,
+    log_progress,
+    measure_in_turns,
+)
 from benchmarks.peers import NotInstalledError
 
 ROUNDS = 5
@@ -49,7 +56,7 @@ def run(size: RunSize) -> SectionResult:
         except NotInstalledError as error:
             section.missing.append(str(error))
             break
-        rates.rows.append((link.name, f"{rate:.2g}"))
+        rates.rows.append((link.name, format_figure(rate)))
         gains.rows.append((link.name, f"{gain:.2f}"))
         if gain < link.gain_min:
             section.failures.append(

@@ -6,7 +6,7 @@ from statistics import median
 
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
-from benchmarks.measure import RunSize, SectionResult, Table, measure_in_turns
+from benchmarks.measure import RunSize, SectionResult, Table, format_figure, measure_in_turns
 from benchmarks.peers import NotInstalledError
 
 CPU_RATIO_MAX = 0.6
@@ -51,4 +51,4 @@ def run(size: RunSize) -> SectionResult:
 
 
 def _format_rows(values: dict[str, float]) -> list[tuple[str, ...]]:
-    return [(FIGURES[name], f"{value:.2f}") for name, value in values.items()]
+    return [(FIGURES[name], format_figure(value)) for name, value in values.items()]

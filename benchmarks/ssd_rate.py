@@ -33,7 +33,7 @@ from benchmarks.engine_load import (
     wait_for_dram,
     write_stamps,
 )
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
@@ -158,11 +158,11 @@ def measure_fio(size: int) -> tuple[float, float]:
 
 
 def format_rates(ours: Sequence[float], fio: Sequence[float]) -> tuple[str, str, str]:
-    rate = f"{median(ours) / 1e9:.2f}"
+    rate = format_figure(median(ours) / 1e9)
     if not fio:
         return rate, "-", "-"
     ratio = median(a / b for a, b in zip(ours, fio, strict=True))
-    return rate, f"{median(fio) / 1e9:.2f}", f"{ratio:.2f}"
+    return rate, format_figure(median(fio) / 1e9), format_figure(ratio)
 
 
 def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:

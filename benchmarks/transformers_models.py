@@ -18,6 +18,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 import pinfold
+from benchmarks.measure import format_figure
 from benchmarks.transformers_prefix import MODEL
 from pinfold.engines.transformers import PrefixCache
 
@@ -139,8 +140,8 @@ def main() -> int:
         ratio = median(sample.cached_s / sample.uncached_s for sample in samples)
         is_too_slow |= ratio > ratio_max
         print(
-            f"| {name} | {hit_tokens:,} | {uncached_s:.2f} s | {cached_s:.2f} s "
-            f"| {ratio:.2f} | {ratio_max:.2f} |"
+            f"| {name} | {hit_tokens:,} | {format_figure(uncached_s)} s "
+            f"| {format_figure(cached_s)} s | {ratio:.2f} | {ratio_max:.2f} |"
         )
     return int(is_too_slow)
 

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 
 from benchmarks.engine_load import read_cpu_us
-from benchmarks.measure import log_progress
+from benchmarks.measure import format_figure, log_progress
 from pinfold.engines.transfer import loads
 from pinfold.engines.vllm import worker
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -122,7 +122,7 @@ def print_fleet_table() -> None:
         gpus = CPU_BUDGET_US / token_us / TOKENS_PER_GPU_S
         print(
             f"| {case.workload.name} | {case.model} | {case.shards} | {case.chunk_tokens:,} "
-            f"| {token_us:.1f} | {gpus:.0f} |",
+            f"| {format_figure(token_us)} | {format_figure(gpus)} |",
             flush=True,
         )
 

@@ -22,6 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.first_token import drop_page_cache
+from benchmarks.measure import format_figure
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.settings.keys import key_file_path, make_key
 from tests.engines.helpers import ON_CPU, PATHS, TUNED_MALLOC, make_kv_transfer_config
@@ -144,8 +145,8 @@ def main() -> int:
     speedups = {name: median(times["No cache"]) / median(each) for name, each in times.items()}
     print("| Source of the KV | TTFT, ms (range) | Speedup |\n|---|--:|--:|")
     for name, each in times.items():
-        low, middle, high = (f"{1e3 * pick(each):,.0f}" for pick in (min, median, max))
-        print(f"| {name} | {middle} ({low} to {high}) | {speedups[name]:.2f} |")
+        low, middle, high = (format_figure(1e3 * pick(each)) for pick in (min, median, max))
+        print(f"| {name} | {middle} ({low} to {high}) | {format_figure(speedups[name])} |")
     failed = [
         name
         for name, each in hits.items()

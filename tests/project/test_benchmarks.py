@@ -31,6 +31,7 @@ from benchmarks.measure import (
     Table,
     TimedInterval,
     compare_systems,
+    format_figure,
 )
 
 TINY = RunSize(rounds=2, slice_s=0.01, groups=2_000, churn=200)
@@ -143,10 +144,16 @@ def test_encrypted_pinfold_is_compared_only_with_encrypted_peers() -> None:
     redis = full_cache.build_peer_table(full_cache.choose_redis, runs, loaded)
     mooncake = full_cache.build_peer_table(full_cache.choose_mooncake, runs, loaded)
     assert redis.rows[1:] == [
-        ("Plain TCP, 2 MiB", "1.00 (8.0)", "1.00 (4.0)", "1.00 (4.0)"),
-        ("Encrypted TCP, 2 MiB", "4.00 (8.0)", "4.00 (4.0)", "4.00 (4.0)"),
+        ("Plain TCP, 2 MiB", "1.0 (8.0)", "1.0 (4.0)", "1.0 (4.0)"),
+        ("Encrypted TCP, 2 MiB", "4.0 (8.0)", "4.0 (4.0)", "4.0 (4.0)"),
     ]
     assert [row[0] for row in mooncake.rows] == ["Same host, 2 MiB", "Plain TCP, 2 MiB"]
+    assert mooncake.rows[0][1:] == ("1.0", "1.0", "1.0")
+
+
+def test_figures_have_two_significant_digits() -> None:
+    values = 0.0564, 0.996, 1.04, 16.01, 127, 2_026
+    assert list(map(format_figure, values)) == ["0.056", "1.0", "1.0", "16", "130", "2,000"]
 
 
 def test_page_gets_only_the_published_tables_before_the_command(tmp_path) -> None:

@@ -49,7 +49,7 @@ def test_plot_shows_the_published_results():
     page, plot = (file.read_text(encoding="utf-8") for file in (readme_plot.PAGE, readme_plot.PLOT))
     assert plot == readme_plot.draw_plot(page), "run `make reference`"
     host, remote, small = (
-        re.findall(r"(\d\.\d\d) \(", re.search(rf"\| {row} +\|.*", page)[0])
+        re.findall(r"(\d\.\d+) \(", re.search(rf"\| {row} +\|.*", page)[0])
         for row in ("Same host, 2 MiB", "Plain TCP, 2 MiB", "Plain TCP, 256 KiB")
     )
     shown = re.findall(r">([\d.]+)&#215;", plot)
