@@ -13,8 +13,8 @@ from pinfold.moved import resolve_moved_module_path
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 ENGINES = {"lmcache", "sglang", "sglang_hooks", "sglang_settings", "transformers", "vllm"}
 NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".weight_checksum")
-NEED_TORCH += (".engines.jobs", ".engines.loads", ".engines.paged")
-NEED_TORCH += (".engines.stores", ".engines.transfers")
+NEED_TORCH += (".transfer.jobs", ".transfer.loads", ".transfer.paged")
+NEED_TORCH += (".transfer.gate", ".transfer.stores", ".transfer.transfers")
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -25,7 +25,7 @@ def test_old_import_path_gives_the_same_module(old):
         path = Path(import_module("pinfold").__file__).parents[1] / current.replace(".", "/")
         assert path.is_dir() or path.with_suffix(".py").is_file()
         return
-    if old.endswith(NEED_TORCH):
+    if resolve_moved_module_path(old).endswith(NEED_TORCH):
         pytest.importorskip("torch", reason="needs torch: make torch")
     module = import_module(old)
     assert module is import_module(resolve_moved_module_path(old))
