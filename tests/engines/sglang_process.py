@@ -102,7 +102,8 @@ class Engine:
         torch.Tensor.pin_memory = lambda tensor: tensor
         for name in ("tensor", "zeros", "zeros_like", "empty"):
             setattr(torch, name, without_pinning(getattr(torch, name)))
-        args = prepare_server_args(flags)
+        # Each idle scheduler would otherwise keep a core busy.
+        args = prepare_server_args([*flags, "--sleep-on-idle"])
         # SGLang would leave this file in /dev/shm.
         load_snapshot.shm_path_for = lambda _: f"{args.file_storage_path}.loads"
         # PyTorch's default TCP rendezvous would listen on every interface.
