@@ -31,7 +31,7 @@ ENTRY_FILES = {
     "proofs": ["proofs/**/*.py"],
     "tla": ["specs/bind/*.py"],
     "mutants": ["tests/mutants/*.py"],
-    "engines": ["tests/engines/*.py", "tests/engines/safety/*.py"],
+    "engines": ["tests/engines/**/*.py"],
     "cuda": [
         "tests/engines/cuda/**/*.py",
         "tests/client/test_cuda.py",
