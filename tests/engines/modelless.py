@@ -1,7 +1,7 @@
 """vLLM's real scheduler and a real connector for each rank, in one process and without a model.
 
 Prompts of any length then cost only what the scheduler and the connector do. Benchmarks also run
-this file in the last release. It works with vLLM 0.32 and 0.36.
+this file in the last release. It works with vLLM 0.32, 0.35 and 0.36.
 """
 
 from __future__ import annotations
@@ -232,7 +232,11 @@ def _plan_kv_cache(config: Any, model: Model) -> Any:
         kv = kv_cache_utils.generate_scheduler_kv_cache_config(caches)
     else:
         groups = core.get_global_kv_cache_groups(config, [layers])
-        kv, _ = core.plan_kv_cache(config, [layers] * model.ranks, [memory] * model.ranks, groups)
+        inputs = config, [layers] * model.ranks, [memory] * model.ranks, groups
+        if hasattr(core, "plan_kv_cache"):
+            kv, _ = core.plan_kv_cache(*inputs)
+        else:  # vLLM 0.35
+            kv = core.generate_scheduler_kv_cache_config(core.get_kv_cache_configs(*inputs))
         kv.hash_block_size = CHUNK_TOKENS
         kv.cache_hit_alignment_tokens = CHUNK_TOKENS
     kv.kv_cache_layout = "LBHNC"
