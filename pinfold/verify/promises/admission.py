@@ -130,7 +130,8 @@ def check_replica_can_reach_source(step: Step) -> None:
     address = source.node if source.store else state.nodes[source.node].address
     if any(symptom.subject == address for symptom in state.membership.links[replica.node].symptoms):
         for node in _list_open_nodes(step, step.named_spec):
-            require(not _can_fetch(node, copies), "CAP-2", "a replica passes over {}", node.name)
+            is_better = _can_fetch(node, copies) and node.name not in step.cut_off
+            require(not is_better, "CAP-2", "a replica passes over {}", node.name)
 
 
 def _can_fetch(node: Node, copies: Iterable[Copy]) -> bool:
