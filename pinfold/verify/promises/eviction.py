@@ -42,6 +42,7 @@ def check_tail_and_low_priority_go_first(step: Step) -> None:
     """EVICT-2: a group is not evicted while its child or a lower priority could go instead."""
     before = step.before
     uses_priorities = step.config.eviction == "adaptive" and not before.offloaded
+    uses_priorities &= before.evictor.recounting is None  # the first priority is not in force yet
     for victim in _list_evicted_for_space(step):
         for spared in _iter_alternatives(step, victim):
             parent = spared.spec.parent and find_chain_group(before, spared.spec.parent)
