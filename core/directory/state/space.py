@@ -127,8 +127,8 @@ class Evictor(Part):
     over_quota: dict[str, int] = soft(dict)
     """Tenants that holds keep above their quota. Each repair pass retries their eviction."""
     recounting: GroupId | None = soft(None)
-    """Progress of recomputing tenant usage after a quota change: the ID of the last group
-    processed, or None if no recomputation is running.
+    """Progress of recomputing tenants' usage and eviction orders, after a quota change or the first
+    priority: the ID of the last group processed, or None if no recomputation is running.
     """
     evicting_to_low: dict[NodeName, bool] = soft(dict)
     """Locations that are being evicted down to the low watermark, one batch per `Tick`.
@@ -158,7 +158,7 @@ class Evictor(Part):
     def request_quota(self, tenant: str, slots: int) -> None:
         self.quota_pressure[tenant] = max(self.quota_pressure.get(tenant, 0), slots)
 
-    def on_quota_changed(self) -> None:
+    def start_recount(self) -> None:
         self.recounting = GroupId(b"")
 
     def on_groups_recounted(self, batch: list[GroupId]) -> None:

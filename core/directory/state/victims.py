@@ -118,6 +118,14 @@ class Ranking(Part):
     """The total slots of the copies in each list of `eviction_order`."""
     unranked: dict[GroupId, None] = soft(dict)
     """Groups whose entries in the eviction order are out of date."""
+    has_priorities: bool = soft(False)
+    """Whether a group has had a priority in this term. Each tenant then has its own order.
+
+    It stays set, because building those orders takes a pass over all groups.
+    """
+
+    def on_first_priority(self) -> None:
+        self.has_priorities = True
 
     def invalidate(self, group: GroupId) -> None:
         """Note a change that may affect whether or when a group is evicted."""

@@ -9,7 +9,7 @@ import pytest
 from pinfold.core import commands, orders
 from pinfold.core.answers import Refused
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.policy import eviction
+from pinfold.core.directory.policy import eviction, ranking
 from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
 from pinfold.core.directory.state import InventoryComparison, MissedChunk
 from pinfold.core.ids import REPLICA, NodeName, Role, State
@@ -193,6 +193,24 @@ def test_nothing_is_evicted_unless_enough_can_be_freed() -> None:
     world.tick()
     assert list_evicted_group_names(world, "ABCDEF") == "CEF"
     assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
+
+
+@pytest.mark.parametrize("batch", [1, 64])
+def test_first_priority_outranks_the_groups_that_were_cached_before(batch) -> None:
+    world = DirectoryHarness(N1, capacity=5, high=1000, low=1000, housekeeping_items=batch)
+    for name in "ABCD":
+        world.put(name)
+    ranking.refresh_ranks(StepContext(world.state, world.config, world.now))
+    world.put("P", priority=1)
+    while world.ready.alarm == world.now:
+        world.tick()
+    # As if the others had earned a bonus for their reuse.
+    access = world.state.usage.access
+    access[group_id_of("P")] = access[group_id_of("P")]._replace(value=-1)
+    world.state.ranking.invalidate(group_id_of("P"))
+    world.expect_refusal(commands.Create(make_spec("G"), N1), "NoSpace")
+    world.tick()
+    assert list_evicted_group_names(world, "ABCDP") == "A"
 
 
 def test_eviction_picks_node_that_can_free_enough() -> None:

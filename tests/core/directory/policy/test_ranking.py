@@ -195,8 +195,8 @@ def test_children_protect_their_parent_unless_they_are_offloaded(node, tables, r
 @pytest.mark.parametrize(
     ("tables", "is_indexed"),
     [
-        ({"prioritized": {"t": 1}}, True),
-        ({"prioritized": {"u": 1}}, False),
+        ({"has_priorities": True}, True),
+        ({"has_priorities": False}, False),
         ({"tenants": {"t": TenantLimits("t", quota_bytes=4_096)}}, True),
         ({"tenants": {"u": TenantLimits("u", quota_bytes=4_096)}}, False),
     ],
@@ -316,6 +316,7 @@ def test_lower_priority_leaf_of_the_same_tenant_is_evicted_first(
     state = ctx.state
     state.usage.access[add_group(ctx, "B", **other)] = AccessStats(17, 200, 13, 50, 14, 12)
     state.prioritized = {"t": 1}
+    state.ranking.on_first_priority()
     state.children = children
     assert "".join(take_victims(ctx)) == expected
     assert state.usage.access[A] == ((17, 100, 3, 50, 4, 2) if expected == "BA" else ACCESS)
