@@ -244,6 +244,7 @@ def _has_work(step: Step) -> bool:
         after.evictor.quota_pressure,
         after.evictor.evicting_to_low,
         after.evictor.eviction_blocked,
+        after.ranking.has_priorities and not before.ranking.has_priorities,
     )
     queues = (
         after.ending,
