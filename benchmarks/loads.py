@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -9,7 +10,6 @@ from functools import partial
 from itertools import product
 from math import ceil
 from pathlib import Path
-from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -106,7 +106,7 @@ def measure_rounds(
 ) -> Rounds:
     """Time calls that load `length` chunks of `size` bytes."""
     memory = pinfold.shared_buffer(length * size)  # huge pages, like a worker's window
-    memory[:] = Random(0).randbytes(len(memory))
+    memory[:] = os.urandom(len(memory))
     window = [memory[offset : offset + size] for offset in range(0, len(memory), size)]
     prompts = [range(first, first + length) for first in range(1, total_bytes // size, length)]
     results: Rounds = {system: [] for system in systems}
