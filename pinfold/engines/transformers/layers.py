@@ -47,7 +47,7 @@ class TensorFormat(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        return prod(self.shape) * self.dtype.itemsize
+        return int(prod(self.shape) * self.dtype.itemsize)
 
     def with_tokens(self, tokens: int) -> TensorFormat:
         rows, heads, _, width = self.shape
