@@ -28,7 +28,11 @@ class Case(NamedTuple):
 
     @property
     def name(self) -> str:
-        return f"{self.hit_tokens:,}; {self.step_s:g} s; {self.steps_per_request}"
+        return f"{self.hit_tokens:,} tokens, steps of {self.step_s:g} s"
+
+    @property
+    def cells(self) -> tuple[str, ...]:
+        return f"{self.hit_tokens:,}", f"{self.step_s:g}", str(self.steps_per_request)
 
 
 CASES = (
@@ -76,7 +80,7 @@ def run(_size: RunSize) -> SectionResult:
     section = SectionResult(
         "A 70B model on eight ranks, each with a simulated device and a link of 6 GB/s; one run."
     )
-    head = "Hit tokens; step; steps per request", "Median", "Worst", "Floor", "Dropped stores"
+    head = "Hit tokens", "Step", "Steps per request", "Median", "Worst", "Floor", "Dropped stores"
     times = Table("Simulated seconds from a request's arrival until its hit is usable", head, [])
     gains = Table(f"Release {VERSION}", (*head, "Gain since"), [], is_published=False)
     hits = json.dumps([(case.requests, case.hit_tokens) for case in CASES])
@@ -90,8 +94,8 @@ def run(_size: RunSize) -> SectionResult:
                 )
                 section.failures += list_failures(case, ours, released)
                 gain = compute_gain(ours, released)
-                times.rows.append((case.name, *_format_result(ours)))
-                gains.rows.append((case.name, *_format_result(released), f"{gain:.2f}"))
+                times.rows.append((*case.cells, *_format_result(ours)))
+                gains.rows.append((*case.cells, *_format_result(released), f"{gain:.2f}"))
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
