@@ -86,6 +86,14 @@ def test_script_runs_on_the_slow_clock():
     assert 0 < float(subprocess.check_output([sys.executable, "-c", SCRIPT])) <= 1 / SLOWDOWN
 
 
+@pytest.mark.processes
+def test_script_with_a_chaos_agent_runs_on_the_slow_clock():
+    with ChaosCluster(ClusterOptions(("n1",), values=FAST)) as cluster:
+        for environment in (os.environ, cluster.environment("script")):
+            rate = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment)
+            assert 0 < float(rate) <= 1 / SLOWDOWN
+
+
 def test_stall_ends_unless_the_test_has_paused_the_process(monkeypatch):
     monkeypatch.setattr(stalls, "STALL_S", 600)
     staller = stalls.Staller()

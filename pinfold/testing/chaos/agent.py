@@ -36,7 +36,7 @@ here = os.path.dirname(__file__)
 later = sys.path[sys.path.index(here) + 1 :]
 shadowed = importlib.machinery.PathFinder.find_spec("sitecustomize", later)
 if shadowed is not None:
-    runpy.run_path(shadowed.origin)
+    runpy.run_path(shadowed.origin, run_name="sitecustomize")
 try:
     from {module} import {function}
 except ImportError:
