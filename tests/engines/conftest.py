@@ -12,6 +12,7 @@ import pytest
 
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import ON_CPU, make_model
+from tests.engines.patches import LONG_LOOKUP_TIMEOUTS
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -56,6 +57,5 @@ def cluster_fixture(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def long_lookup_timeouts(monkeypatch):
-    """A busy host must not turn a hit into a miss."""
-    monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
-    monkeypatch.setattr("pinfold.engines.lookups.LOOKUP_WAIT_S", 60)
+    for name, value in LONG_LOOKUP_TIMEOUTS.items():
+        monkeypatch.setattr(name, value)

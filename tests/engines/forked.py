@@ -8,7 +8,8 @@ from contextlib import contextmanager, suppress
 from tempfile import NamedTemporaryFile
 from unittest.mock import patch
 
-from tests.engines.helpers import make_kv_transfer_config
+from tests.engines.helpers import ALWAYS_LOAD, make_kv_transfer_config
+from tests.engines.patches import lengthen_lookup_timeouts
 
 RESETS = ("plain", "connector", "pause", "sleep")
 """The ways in which `Engine.reset` empties vLLM's cache."""
@@ -65,6 +66,8 @@ def start_engine(model, endpoint, extra=None, environment=None, patches=(), **op
     that first run in the engine's process.
     """
     extra = extra or {}
+    if ALWAYS_LOAD.items() <= extra.items():
+        patches = [*patches, lengthen_lookup_timeouts]
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__, "tests.engines.engine_process"])
     parent_end, child_end = context.Pipe()

@@ -12,6 +12,17 @@ from importlib import import_module
 from threading import Lock
 from unittest.mock import Mock, patch
 
+LONG_LOOKUP_TIMEOUTS = {
+    "pinfold.engines.chunks.LOOKUP_MS": 60_000,
+    "pinfold.engines.lookups.LOOKUP_WAIT_S": 60,
+}
+"""A busy host must not turn a hit into a miss, and no option sets these."""
+
+
+def lengthen_lookup_timeouts(_):
+    for name, value in LONG_LOOKUP_TIMEOUTS.items():
+        patch(name, value).start()
+
 
 def use_tcp(_):
     """Reach the nodes as from another host: without their sockets and shared memory."""

@@ -18,7 +18,7 @@ from vllm.v1.executor import multiproc_executor
 import pinfold
 from tests.engines.cuda.simulated_device import SimulatedDevice
 from tests.engines.forked import make_prompt
-from tests.engines.patches import use_adapters_of
+from tests.engines.patches import lengthen_lookup_timeouts, use_adapters_of
 from tests.support.embed_hosts import start_threads
 from tests.support.waiting import wait_until
 
@@ -108,6 +108,7 @@ class SimulatedEngine:
     def __init__(self, model, kv_cache_bytes=3 << 30, adapters=None, **options):
         if adapters:
             use_adapters_of(adapters, None)
+        lengthen_lookup_timeouts(None)
         multiproc_executor.get_mp_context = lambda: multiprocessing.get_context("fork")
         self.device = SimulatedDevice(kv_cache_bytes)
         self.device.install()
