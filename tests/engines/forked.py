@@ -63,7 +63,7 @@ def start_engine(model, endpoint, extra=None, environment=None, patches=(), **op
     """Run an engine with the documented configuration.
 
     `extra` holds the connector's options, and `options` holds vLLM's. `patches` are functions
-    that first run in the engine's process.
+    that first run in the engine's process. With `ALWAYS_LOAD` in `extra`, lookups wait longer too.
     """
     extra = extra or {}
     if ALWAYS_LOAD.items() <= extra.items():
