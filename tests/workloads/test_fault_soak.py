@@ -1,5 +1,7 @@
 """The availability and latency checks of `soak --faults`."""
 
+from itertools import chain
+
 import pytest
 
 from pinfold.cli import main
@@ -7,7 +9,7 @@ from pinfold.core.errors import Refusal
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.soak import fault_soak, steal_time
-from pinfold.workloads.soak.availability import ScoredCall, ServiceScore, score_availability
+from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 
 
@@ -89,28 +91,39 @@ def test_stolen_share_leaves_out_idle_time(tmp_path, monkeypatch):
 
 @pytest.mark.nightly
 @pytest.mark.processes
-def test_soak_repeats_only_a_slow_fault_with_steal_time(monkeypatch):
-    attempts = [  # steal time, slowdown, successes of 100
-        (0.4, 3.0, 90),  # is repeated, but its failed calls count
-        (0.4, 4.0, 100),  # the last attempt counts
-        (0.1, 5.0, 100),  # a quiet host
-        (0.4, 2.0, 100),  # within the bound
+def test_soak_repeats_a_slow_fault_only_if_the_host_was_slow(monkeypatch):
+    def calls(latency_ns, count=100, failed=False):
+        return make_call_results_for_availability_score(count, "get", "any", latency_ns, failed)
+
+    quiet = calls(100, 1_000)
+    stalled = []
+    # Each row alternates between the calls without a fault and those with it.
+    rounds = [
+        # With steal time. Failed calls count although it is repeated, as does the last attempt.
+        [quiet, calls(300, 90) + calls(300, 10, failed=True), quiet, calls(400), quiet],
+        [quiet, calls(500), calls(240)],  # the host cannot explain that much
+        [quiet, calls(200)],  # within the bound, despite steal time
+        [calls(170), calls(270), quiet, calls(110)],  # the host was slow before the fault
+        [quiet, calls(280), stalled, calls(120)],
+        [quiet, calls(600), calls(600), calls(610), calls(600)],  # the fault does lasting harm
     ]
-    shares = iter(stolen for stolen, _, _ in attempts)
-    scores = iter(ServiceScore(100, done, {"get": ratio}) for _, ratio, done in attempts)
-    between_faults = ServiceScore(100, 100, {})
-    monkeypatch.setattr(fault_soak, "measure_stolen_share", lambda _: next(shares))
-    monkeypatch.setattr(fault_soak, "score_availability", lambda *_: next(scores, between_faults))
+    measurements = chain.from_iterable(rounds)
+    shares = iter([0.4, 0.4, 0.1, 0.4])
+    monkeypatch.setattr(OpenLoopLoad, "run", lambda *_, **__: next(measurements))
+    monkeypatch.setattr(fault_soak, "measure_stolen_share", lambda _: next(shares, 0))
+    monkeypatch.setattr(fault_soak, "find_cipher", lambda: None)  # these calls use no stream
     monkeypatch.setattr(fault_soak, "ATTEMPTS_MAX", 2)
-    monkeypatch.setattr(fault_soak, "MEASURED_S", 0)
 
-    report = FaultSoak(WorkloadOptions("soak", minutes=0.01), print, ["bandwidth"] * 3).run()
+    options = WorkloadOptions("soak", minutes=0.01)
+    report = FaultSoak(options, print, ["bandwidth"] * len(rounds)).run()
 
-    first, repeated, quiet, _ = (fault.name for fault in report.faults)
+    first, repeated, unexplained, *_, lasting = (fault.name for fault in report.faults)
     assert repeated == first
     assert report.problems == [
         f"{first}: only 90 of 100 calls to healthy parts succeeded",
         f"{first}: median get latency rose 4.0 times",
-        f"{quiet}: median get latency rose 5.0 times",
+        f"{unexplained}: median get latency rose 5.0 times",
+        f"{lasting}: median get latency rose 6.1 times",
     ]
-    assert [line["slowdown"]["get"] for line in report.service] == [3, 4, 5, 2]
+    slowdowns = [line["slowdown"]["get"] for line in report.service]
+    assert slowdowns == [3, 4, 5, 2, 2.7, 1.1, 2.8, 1.2, 6, 6.1]

@@ -72,7 +72,14 @@ class ServiceScore:
 
     @property
     def is_slow(self) -> bool:
-        return any(ratio > SLOWDOWN_MAX for ratio in self.slowdown.values())
+        return bool(self.list_slowdowns())
+
+    def list_slowdowns(self) -> list[str]:
+        return [
+            f"median {name} latency rose {ratio} times"
+            for name, ratio in self.slowdown.items()
+            if ratio > SLOWDOWN_MAX
+        ]
 
     def list_missed_service_targets(self, faulty: str = "") -> list[str]:
         """Describe each availability or latency target that was missed.
@@ -80,11 +87,7 @@ class ServiceScore:
         It is also a problem if `pinfold status` did not report the component `faulty` as unhealthy.
         Pass "" to skip that check.
         """
-        found = [
-            f"median {name} latency rose {ratio} times"
-            for name, ratio in self.slowdown.items()
-            if ratio > SLOWDOWN_MAX
-        ]
+        found = self.list_slowdowns()
         if self.succeeded < SUCCESS_MIN * max(1, self.calls):
             found.append(f"only {self.succeeded} of {self.calls} calls to healthy parts succeeded")
         if faulty and faulty not in self.named:
@@ -98,7 +101,9 @@ def score_availability(
     """Compare the calls that depended only on healthy components with the fault-free baseline."""
     healthy = [call for call in calls if call.needs not in faulty]
     ratios = {}
-    for operation in sorted({call.operation for call in healthy}):
+    # A stall of the host can leave a short baseline without calls.
+    comparable = {call.operation for call in baseline}
+    for operation in sorted({call.operation for call in healthy} & comparable):
         current, before = (
             median(call.outcome.ns for call in sample if call.operation == operation)
             for sample in (healthy, baseline)

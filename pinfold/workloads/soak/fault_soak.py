@@ -10,7 +10,8 @@ fault is measured for 8 seconds, and requires:
 - Success: 99% of the reads from healthy nodes and, if the directory is healthy, of all puts without
   a node preference.
 - Latency: The median of those reads, and that of those puts, is at most twice the fault-free
-  median. This needs a quiet host, so a fault is repeated if steal time can explain the miss.
+  median. This needs a quiet host, so a fault is repeated if steal time can explain the miss, or if
+  the fault-free calls just before or after it were slow too.
 - Diagnosis: `pinfold status` names the faulty component (not required for `bandwidth`), and its
   symptoms end after the fault.
 - Holds: A pin is lost only with the DRAM of a killed node, or with a session that was cut off for
@@ -44,7 +45,12 @@ from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
 from pinfold.workloads.faults import RECOVER_S
 from pinfold.workloads.report import FaultRecord, Sample
 from pinfold.workloads.resource_usage import read_process_resource_usage
-from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall, score_availability
+from pinfold.workloads.soak.availability import (
+    OpenLoopLoad,
+    ScoredCall,
+    ServiceScore,
+    score_availability,
+)
 from pinfold.workloads.soak.run import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
 from pinfold.workloads.soak.steal_time import measure_stolen_share, read_cpu_ticks
 from pinfold.workloads.status_poller import StatusPoller
@@ -60,11 +66,12 @@ STORE_MIB = 20
 TOTAL_MIB = 95
 GROUP_BLOCKS, BLOCK_BYTES = 4, 20 << 10
 """A group exceeds the transport's `parcel_bytes`, so that it travels on a stream."""
+WARM_UP_S = 1
 BASELINE_S = 4
 MEASURED_S = 8
 STOLEN_SHARE_MAX: Final = 0.1
 ATTEMPTS_MAX: Final = 8
-"""Enough to outlast a burst of steal time of a few minutes. The last attempt always counts."""
+"""Enough to outlast a host that is slow for a few minutes. The last attempt always counts."""
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 BUCKET_CONNECTIONS_IDLE_MAX: Final = 8
 """By default, a node keeps every connection of a burst to the bucket open for 90 seconds. That
@@ -163,6 +170,26 @@ def parse_fault_kinds(text: str) -> list[str]:
     return list(SCENARIOS if "all" in kinds else dict.fromkeys(kinds))
 
 
+class _Attempt(NamedTuple):
+    """The measurements of one injection of a fault."""
+
+    name: str
+    calls: Sequence[ScoredCall]
+    excused: Sequence[str]
+    service: ServiceScore
+    stolen_share: float
+
+    def find_other_cause(self, before: Sequence[ScoredCall], after: Sequence[ScoredCall]) -> str:
+        """Return what can explain a high latency apart from the fault, or ""."""
+        if self.stolen_share > STOLEN_SHARE_MAX:
+            return "the hypervisor withheld CPU time"
+        # Other guests also slow a host through its caches and disks, which is not steal time.
+        for fault_free in (before, after):
+            if not score_availability(self.calls, fault_free, self.excused).is_slow:
+                return "calls without the fault were slow too"
+        return ""
+
+
 class _SoakCluster(ChaosCluster):
     def environment(self, name: str = CLIENT) -> dict[str, str]:
         pool_limit = {"AWS_POOL_MAX_IDLE_PER_HOST": str(BUCKET_CONNECTIONS_IDLE_MAX)}
@@ -235,7 +262,8 @@ class FaultSoak(SoakRun):
             )
             self._started_at = monotonic()
             for kind, scenario in self._shuffle_scenarios():
-                self._measure_baseline(cluster, load)
+                before = self._measure_baseline(cluster, load)
+                self._baseline += before
                 poller.poll_status()
                 pids = {name: cluster.member(name).pid for name in (DIRECTORY, *NODES)}
                 report.samples.append(
@@ -247,7 +275,7 @@ class FaultSoak(SoakRun):
                         read_process_resource_usage(pids),
                     )
                 )
-                self._run_scenario(cluster, load, kind, scenario)
+                self._run_scenario(cluster, load, kind, scenario, before)
                 load.replace_oldest_pinned_groups()
                 caller.flush_history()
                 self._last_progress_at = monotonic()
@@ -261,26 +289,41 @@ class FaultSoak(SoakRun):
         ).list_missed_service_targets():
             self._record_violation(f"between faults: {problem}")
 
-    def _measure_baseline(self, cluster: ChaosCluster, load: OpenLoopLoad) -> None:
+    def _measure_baseline(self, cluster: ChaosCluster, load: OpenLoopLoad) -> list[ScoredCall]:
         before = _count_streamed_bytes(cluster)
-        self._baseline += load.run(BASELINE_S, unscored_s=1)
+        calls = load.run(BASELINE_S, unscored_s=WARM_UP_S)
         streamed = _count_streamed_bytes(cluster) - before
         self._log(f"between faults: streams carried {streamed / 2**20:.1f} MiB")
         if streamed <= 0 and find_cipher():
             self._record_violation("between faults: no read or write used a stream")
+        return calls
 
     def _run_scenario(
-        self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
+        self,
+        cluster: ChaosCluster,
+        load: OpenLoopLoad,
+        kind: str,
+        scenario: FaultScenario,
+        before: Sequence[ScoredCall],
     ) -> None:
+        """Inject a fault until its latency has a verdict. `before` is the latest baseline."""
         nodes = self._random.sample(NODES, 2)
-        attempt = 1
-        while not self._check_fault(cluster, load, kind, scenario, nodes, attempt=attempt):
-            attempt += 1
+        for number in range(1, ATTEMPTS_MAX + 1):
+            attempt = self._check_fault(cluster, load, kind, scenario, nodes)
+            if not attempt.service.is_slow:
+                return
             load.replace_oldest_pinned_groups()
             # Reopens the streams. These calls stay out of the baseline, which they would inflate.
-            load.run(BASELINE_S)
+            after = load.run(BASELINE_S, unscored_s=WARM_UP_S)
             self._last_progress_at = monotonic()
             self._check_for_crash_or_stall(cluster)
+            cause = attempt.find_other_cause(before, after)
+            if not cause or number == ATTEMPTS_MAX:
+                break
+            self._log(f"{attempt.name}: repeating it, because {cause}")
+            before = after
+        for problem in attempt.service.list_slowdowns():
+            self._record_violation(f"{attempt.name}: {problem}")
 
     def _check_fault(
         self,
@@ -289,13 +332,8 @@ class FaultSoak(SoakRun):
         kind: str,
         scenario: FaultScenario,
         nodes: Sequence[str],
-        *,
-        attempt: int,
-    ) -> bool:
-        """Inject a fault, and heal it. Return False if its latency must be measured again.
-
-        All other requirements apply to every attempt.
-        """
+    ) -> _Attempt:
+        """Inject a fault, heal it, and check all requirements except the latency."""
         a, b = nodes
         faulty = scenario.faulty.format(a=a)
         fault = FaultRecord(f"{kind} {scenario.location.format(a=a, b=b)}", load.tally.requests)
@@ -311,15 +349,13 @@ class FaultSoak(SoakRun):
             unscored_s=2 * cluster.config.settings.directory_config().node_lease_ms / 1_000,
         )
         stolen = measure_stolen_share(ticks)
-        service = score_availability(calls, self._baseline, [faulty] if scenario.excused else [])
+        excused = [faulty] if scenario.excused else []
+        service = score_availability(calls, self._baseline, excused)
         service.named = _list_unhealthy_components(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
         self._log(f"{fault.name}: {service}; steal time {stolen:.0%}")
-        must_repeat = service.is_slow and stolen > STOLEN_SHARE_MAX and attempt < ATTEMPTS_MAX
-        if must_repeat:
-            self._log(f"{fault.name}: repeating it, because the hypervisor withheld CPU time")
-            service = evolve(service, slowdown={})
-        for problem in service.list_missed_service_targets(faulty if scenario.detectable else ""):
+        untimed = evolve(service, slowdown={})
+        for problem in untimed.list_missed_service_targets(faulty if scenario.detectable else ""):
             self._record_violation(f"{fault.name}: {problem}")
         for member in cluster.ended():  # `heal` would hide the crash
             self._record_violation(f"{fault.name}: {member.name} exited with {member.exit_code}")
@@ -343,7 +379,7 @@ class FaultSoak(SoakRun):
                         f"DUR-1: {fault.name}: the pin on {put.group.hex()} at {node} was lost"
                     )
         fault.recovery_s = monotonic() - healed
-        return not must_repeat
+        return _Attempt(fault.name, calls, excused, service, stolen)
 
 
 def _count_streamed_bytes(cluster: ChaosCluster) -> int:
