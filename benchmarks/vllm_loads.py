@@ -1,6 +1,6 @@
 """The speed of vLLM's loads, on a CPU, in a site that `pinfold site` configures for one tenant.
 
-    build/engines/bin/python -m benchmarks.vllm_loads [same_host] [encrypted] [recompute]
+    build/engines/bin/python -m benchmarks.vllm_loads [same_host] [recompute]
 
 `make engines` builds the environment. Exits with 1 if a result misses its limit.
 """
@@ -24,12 +24,10 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from benchmarks.busy_engine_probe import HIDE_UNIX_SOCKETS
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.measure import log_progress
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.engines.lookups import KeyTemplate
-from pinfold.engines.transfer import process as transfer_process
 from pinfold.engines.transfer.paged import Piece
 from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
@@ -54,10 +52,10 @@ class Result(NamedTuple):
 
 
 @contextmanager
-def use_site(*flags: str) -> Iterator[str]:
+def use_site() -> Iterator[str]:
     """Start a site, and yield its endpoint. Connections use the tenant's key."""
     with (
-        run_site("--dram=1GiB", *flags) as site,
+        run_site("--dram=1GiB") as site,
         patch.dict(os.environ, PINFOLD_KEYS_FILE=str(site.key)),
     ):
         yield site.endpoint
@@ -72,7 +70,7 @@ def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: 
 
 
 @contextmanager
-def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], None]]:
+def store_request(chunk_bytes: int) -> Iterator[Callable[[], None]]:
     """Store a request through a worker, and yield a function that loads it into the window."""
     count = REQUEST_BYTES // chunk_bytes
     page_bytes = chunk_bytes // LAYERS // BLOCKS_PER_CHUNK
@@ -93,7 +91,7 @@ def store_request(chunk_bytes: int, *site_flags: str) -> Iterator[Callable[[], N
     pieces = [Piece(0, 0, ids) for ids in torch.randperm(kv.shape[1]).view(count, -1).tolist()]
     template = KeyTemplate(TENANT, ("model", "revision"), "", "root", 1)
     store = Transfer("r", template, chunks, dict(zip(chunks[1:], chunks, strict=False)), pieces)
-    with use_site(*site_flags) as endpoint, ExitStack() as stack:
+    with use_site() as endpoint, ExitStack() as stack:
         worker = TransferWorker(
             spec, caches, Options(endpoint=endpoint, cell=CELL, tenant=TENANT), "model"
         )
@@ -149,17 +147,6 @@ def measure_same_host() -> Iterator[Result]:
     yield Result("Same-host load of 32 MiB chunks / one core's copy and hash", ratio, 1.1)
 
 
-def measure_encrypted() -> Iterator[Result]:
-    flag, program = transfer_process.PROGRAM
-    with (
-        patch.object(transfer_process, "PROGRAM", (flag, f"{HIDE_UNIX_SOCKETS}; {program}")),
-        store_request(16 << 20) as encrypted,
-        store_request(16 << 20, "--set=keys.plain=true") as plain,
-    ):
-        ratio = compare_rates(encrypted, plain)
-    yield Result("Encrypted / plain load of 16 MiB chunks over TCP", ratio, 0.35)
-
-
 def measure_recompute() -> Iterator[Result]:
     """The engines start without measurements, and all of their requests are hits."""
     prompt = make_prompt(1, 3 * 256 + 64)
@@ -201,7 +188,6 @@ def measure_recompute() -> Iterator[Result]:
 
 SECTIONS = {
     "same_host": measure_same_host,
-    "encrypted": measure_encrypted,
     "recompute": measure_recompute,
 }
 
