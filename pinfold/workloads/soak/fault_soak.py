@@ -319,11 +319,11 @@ class FaultSoak(SoakRun):
             self._check_for_crash_or_stall(cluster)
             cause = attempt.find_other_cause(before, after)
             if not cause or number == ATTEMPTS_MAX:
-                break
+                for problem in attempt.service.list_slowdowns():
+                    self._record_violation(f"{attempt.name}: {problem}")
+                return
             self._log(f"{attempt.name}: repeating it, because {cause}")
             before = after
-        for problem in attempt.service.list_slowdowns():
-            self._record_violation(f"{attempt.name}: {problem}")
 
     def _check_fault(
         self,
