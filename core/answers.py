@@ -535,7 +535,7 @@ class NodeLine:
     stopped: bool = added_field(False)
     """True if the node is down, and stopped cleanly or was drained."""
     missing: bool = added_field(False)
-    """True if the node is down without a finished drain. A directory of 0.7 never sets it."""
+    """True if the node is down without a finished drain. An older directory never sets it."""
 
     @property
     def is_retired(self) -> bool:
