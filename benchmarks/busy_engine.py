@@ -68,7 +68,7 @@ def _compare_loads(
     ours: Callable[[str], Sample], released: Callable[[str], Sample], state: str, rounds: int
 ) -> tuple[Sample, float]:
     """Return our medians, and that of our rate relative to the release's in the same round."""
-    pairs = measure_in_turns(ours, released, rounds, f"load {state}")
+    pairs = measure_in_turns([ours, released], rounds, f"load {state}")
     samples = [new for new, _ in pairs]
     gains = [new.gb_per_s / old.gb_per_s for new, old in pairs]
     return Sample(*map(median, zip(*samples, strict=True))), median(gains)

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 from statistics import median
 
 import pinfold
 from benchmarks.engine_load import read_cpu_us
-from benchmarks.measure import RunSize, SectionResult, Table
+from benchmarks.measure import RunSize, SectionResult, Table, measure_in_turns
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 """Requests per conversation, new chunks per request, and conversations per round."""
+WARM_UP_ROUNDS = 5
+"""These fill the cache, and are not counted."""
 CHUNK = [bytes(4_096)]
 PREFIXES = map(str, count())
 
@@ -75,14 +78,12 @@ def run(size: RunSize) -> SectionResult:
                 / CONVERSATION_REQUESTS
             )
 
-        # The first five rounds fill the cache and are not counted.
-        rounds = [
-            (
-                measure_request_cpu_us(single_cell_engines, single_cell),
-                measure_request_cpu_us(two_cell_engines, *two_cells.cells.values()),
-            )
-            for _ in range(5 + size.rounds)
-        ][5:]
+        sides = [
+            partial(measure_request_cpu_us, single_cell_engines, single_cell),
+            partial(measure_request_cpu_us, two_cell_engines, *two_cells.cells.values()),
+        ]
+        measure_in_turns(sides, WARM_UP_ROUNDS)
+        rounds = measure_in_turns(sides, size.rounds)
         before = read_cpu_us(two_cells.cells["c2"].directory.pid)
         for _ in range(500):
             two_cell_engines[0].find_prefix(make_chain()[:NEW_CHUNKS])

@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, measure_in_turns
 from tests.deploy.containers import REQUIREMENTS, ContainerNetwork, can_run_containers
 from tests.deploy.deployments import (
     ENGINE_USER,
@@ -31,12 +31,8 @@ def measure_ratio(start: Callable[..., Deployment], rounds: int) -> float:
         on_host("store", "prompt", CHUNKS)
         assert "mapped" in on_host("list_slab_access"), "the baseline has no shared memory"
         contained("load", "prompt", CHUNKS)
-        ratios = []
-        for number in range(rounds):
-            order = (on_host, contained) if number % 2 else (contained, on_host)
-            rates = {engine: engine("load", "prompt", CHUNKS, REPEATS) for engine in order}
-            ratios.append(rates[contained] / rates[on_host])
-        return float(median(ratios))
+        rates = measure_in_turns([contained, on_host], rounds, "load", "prompt", CHUNKS, REPEATS)
+        return float(median(inside / outside for inside, outside in rates))
 
 
 def run(size: RunSize) -> SectionResult:

@@ -8,7 +8,7 @@ from enum import Enum
 from statistics import median
 from typing import Any
 
-from benchmarks.measure import RunSize, SectionResult, Table, format_figure
+from benchmarks.measure import RunSize, SectionResult, Table, format_figure, measure_in_turns
 from pinfold.core import events, orders
 from pinfold.core.commands import Spec
 from pinfold.core.effects import ReleaseInstance
@@ -94,7 +94,7 @@ def run(size: RunSize) -> SectionResult:
     failures = []
     for fault in Fault:
         nodes = [PurgedNode(fault, count) for count in (FEW, MANY)]
-        rounds = [[node.measure_step_us() for node in nodes] for _ in range(size.rounds)]
+        rounds = measure_in_turns([node.measure_step_us for node in nodes], size.rounds)
         few_us, many_us = map(median, zip(*rounds, strict=True))
         ratio = many_us / few_us
         rows.append((fault.value, *map(format_figure, (few_us, many_us, ratio))))

@@ -18,6 +18,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -49,7 +50,15 @@ from benchmarks.engine_load import (
     write_stamps,
 )
 from benchmarks.last_release import VERSION, measure_released_mixes
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
+from benchmarks.measure import (
+    FULL,
+    RunSize,
+    SectionResult,
+    Table,
+    format_figure,
+    log_progress,
+    measure_in_turns,
+)
 from benchmarks.systems import PATHS, SIZES, SYSTEMS, choose_mooncake, choose_redis, compare_rates
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.settings.units import parse_size_bytes
@@ -271,34 +280,34 @@ def _measure_mixes(system: str, workload: Workload, seconds: float) -> list[Meas
         return [engines.measure_mix(percent, seconds) for percent in HIT_PERCENTS]
 
 
-def measure_round(
-    runs: Runs, systems: Sequence[str], size: int, number: int, seconds: float
+def measure_mixed_rounds(
+    runs: Runs, systems: Sequence[str], size: int, rounds: int, seconds: float
 ) -> set[str]:
-    """Add one round to `runs`, and return the messages about missing baselines."""
-    order = []
-    for system in systems:
-        order += [system, system + RELEASED] if system in PINFOLD else [system]
+    """Add the rounds of one size to `runs`, and return the messages about missing baselines."""
     missing = set()
-    # The order alternates, so that a drift in the host's speed favors no system.
-    for system in reversed(order) if number % 2 else order:
+
+    def measure_system(system: str) -> None:
         log_progress(f"  {SIZES[size]}: {system}")
         try:
             results = _measure_mixes(system, Workload(size), seconds)
         except peers.NotInstalledError as error:
             missing.add(str(error))
-            continue
+            return
         for percent, result in zip(HIT_PERCENTS, results, strict=True):
             runs.setdefault((system, size, percent), []).append(result)
+
+    order = []
+    for system in systems:
+        order += [system, system + RELEASED] if system in PINFOLD else [system]
+    measure_in_turns([partial(measure_system, system) for system in order], rounds)
     return missing
 
 
 def compare_one_system(system: str, size: int, rounds: int, seconds: float) -> list[str]:
     """Print a system's rates and ratios, and return its failures and missing baselines."""
     runs: Runs = {}
-    missing = set[str]()
     redis = choose_redis(system)
-    for number in range(rounds):
-        missing |= measure_round(runs, [*redis, system], size, number, seconds)
+    missing = measure_mixed_rounds(runs, [*redis, system], size, rounds, seconds)
     for (name, _, percent), results in runs.items():
         print(f"{percent}% hits, {name}: {format_rate(results)} GB/s")
     for percent, baselines in product(HIT_PERCENTS, (redis, [system + RELEASED])):
@@ -310,13 +319,13 @@ def compare_one_system(system: str, size: int, rounds: int, seconds: float) -> l
 def run(size: RunSize) -> SectionResult:
     rounds = MIX_ROUNDS if size is FULL else 1
     runs: Runs = {}
-    floors: dict[int, list[float]] = {chunk_size: [] for chunk_size in SIZES}
+    floors: dict[int, list[float]] = {}
     missing = set[str]()
     seconds = MIX_S if size is FULL else 0.3
-    for chunk_size, number in product(SIZES, range(rounds)):
-        floors[chunk_size].append(measure_floor(chunk_size))
+    for chunk_size in SIZES:
+        floors[chunk_size] = [measure_floor(chunk_size) for _ in range(rounds)]
         systems = [each for each in SYSTEMS if each != MOONCAKE or chunk_size >= MIB]
-        missing |= measure_round(runs, systems, chunk_size, number, seconds)
+        missing |= measure_mixed_rounds(runs, systems, chunk_size, rounds, seconds)
     load_rounds = FULL.rounds if size is FULL else 1
     loaded = {choose: measure_loads_by_size(choose, runs, load_rounds) for choose in PEER_TITLES}
     failures = list_failures(runs) + list_load_failures(loaded[choose_redis])

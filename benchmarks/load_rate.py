@@ -50,7 +50,7 @@ def print_row(endpoint: str, path: str, kib: int) -> bool:
     connect = partial(pinfold.connect, make_wire=RemoteClientWire if path == "TCP" else None)
     with connect(f"main={endpoint}") as listed, connect(endpoint) as direct:
         timers = partial(time_load, listed), partial(time_load, direct)
-        _warm_up, *rounds = measure_in_turns(*timers, 1 + ROUNDS, kib)
+        _warm_up, *rounds = measure_in_turns(timers, 1 + ROUNDS, kib)
     direct_ms = median([1_000 * direct_s for _, direct_s in rounds])
     with_list = median([direct_s / listed_s for listed_s, direct_s in rounds])
     print(f"| {path} | {kib} | {direct_ms:.2f} | {with_list:.2f} |", flush=True)

@@ -27,7 +27,15 @@ from benchmarks.engine_load import (
     start_servers,
     write_stamps,
 )
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
+from benchmarks.measure import (
+    FULL,
+    RunSize,
+    SectionResult,
+    Table,
+    format_figure,
+    log_progress,
+    measure_in_turns,
+)
 from benchmarks.systems import SIZES, choose_redis, compare_rates
 from pinfold.core.runs import RECOMMENDED_RUN
 
@@ -109,7 +117,6 @@ def measure_rounds(
     memory[:] = os.urandom(len(memory))
     window = [memory[offset : offset + size] for offset in range(0, len(memory), size)]
     prompts = [range(first, first + length) for first in range(1, total_bytes // size, length)]
-    results: Rounds = {system: [] for system in systems}
     with ExitStack() as stack:
         timers = {}
         for system in systems:
@@ -122,10 +129,8 @@ def measure_rounds(
             _store_prompts(client, prompts, window)
             timers[system] = partial(_time_loads, client, servers.pids["node"], prompts, window)
             timers[system]()
-        for number in range(rounds):
-            for system in reversed(systems) if number % 2 else systems:
-                results[system].append(timers[system]())
-    return results
+        measured = measure_in_turns(list(timers.values()), rounds)
+    return {system: [each[index] for each in measured] for index, system in enumerate(systems)}
 
 
 def compare_with_redis(results: Rounds, system: str) -> float:

@@ -23,7 +23,7 @@ ENGINES = "vLLM", "SGLang"
 def compare_lookups(engine: str, size: RunSize) -> tuple[float, float]:
     """Return the medians of our CPU milliseconds per lookup, and of the gain in each round."""
     with start_probes("long_lookups_probe", engine) as (ours, released):
-        times_ms = measure_in_turns(ours, released, size.rounds, size.slice_s)
+        times_ms = measure_in_turns([ours, released], size.rounds, size.slice_s)
     return median(new for new, _ in times_ms), median(old / new for new, old in times_ms)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import platform
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from statistics import median
 from time import perf_counter, perf_counter_ns
@@ -178,14 +178,17 @@ def log_progress(message: str) -> None:
 
 
 def measure_in_turns(
-    ours: Callable[..., Result], baseline: Callable[..., Result], rounds: int, *arguments: object
-) -> list[tuple[Result, Result]]:
-    """Return our result and the baseline's for each round. Which one goes first alternates."""
+    sides: Sequence[Callable[..., Result]], rounds: int, *arguments: object
+) -> list[list[Result]]:
+    """Call each side once per round, and return each round's results in the order of `sides`.
+
+    Every second round runs backward, so that a drift in the host's speed favors no side.
+    """
     results = []
     for number in range(rounds):
-        order = (baseline, ours) if number % 2 else (ours, baseline)
-        measured = {side: side(*arguments) for side in order}
-        results.append((measured[ours], measured[baseline]))
+        direction = -1 if number % 2 else 1
+        measured = [side(*arguments) for side in sides[::direction]]
+        results.append(measured[::direction])
     return results
 
 
@@ -201,9 +204,7 @@ def compare_systems(
     sides = [side for side in (ours, peer) if side]
     for side in sides:
         side.work()
-    for number in range(rounds):
-        for side in sides if number % 2 else reversed(sides):
-            side.measure_interval()
+    measure_in_turns([side.measure_interval for side in reversed(sides)], rounds)
     return Comparison(name, ours, peer)
 
 

@@ -16,6 +16,7 @@ import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
@@ -23,7 +24,7 @@ from typing import Any
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from benchmarks.measure import format_figure, log_progress
+from benchmarks.measure import format_figure, log_progress, measure_in_turns
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import (
     ON_CPU,
@@ -133,11 +134,10 @@ def measure_medians(
     engines: int, model: Path, args: argparse.Namespace
 ) -> Iterator[tuple[int, float]]:
     """Yield vLLM's medians of interleaved rounds, and then pinfold's."""
-    rounds: dict[str, list[tuple[int, float]]] = {"vLLM": [], "pinfold": []}
-    for _ in range(ROUNDS):
-        for system, results in rounds.items():
-            results.append(measure_cached_tokens_and_scheduler_cpu(system, engines, model, args))
-    for system, results in rounds.items():
+    systems = "vLLM", "pinfold"
+    sides = [partial(measure_cached_tokens_and_scheduler_cpu, system) for system in systems]
+    rounds = measure_in_turns(sides, ROUNDS, engines, model, args)
+    for system, *results in zip(systems, *rounds, strict=True):
         tokens, cpu_s = zip(*results, strict=True)
         log_progress(f"{system}, {engines} engines, cached tokens: {tokens}")
         yield median_low(tokens), median_low(cpu_s)

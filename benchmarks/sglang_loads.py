@@ -37,7 +37,7 @@ def compare_loads(link: Link, size: RunSize) -> tuple[float, float]:
     if link.round_trip_s and (os.geteuid() or not shutil.which("ip")):
         raise NotInstalledError("the delayed link needs root and iproute2")
     with start_probes("sglang_loads_probe", str(link.round_trip_s)) as (ours, released):
-        rates = measure_in_turns(ours, released, ROUNDS, size.slice_s)
+        rates = measure_in_turns([ours, released], ROUNDS, size.slice_s)
     return median(new for new, _ in rates), median(new / old for new, old in rates)
 
 

@@ -26,7 +26,7 @@ def run(size: RunSize) -> SectionResult:
     )
     try:
         with start_probes("ssd_hits_probe") as (ours, released):
-            rounds = measure_in_turns(ours, released, size.rounds)
+            rounds = measure_in_turns([ours, released], size.rounds)
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section

@@ -18,6 +18,7 @@ from operator import sub
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from attrs import define
 
@@ -33,7 +34,7 @@ from benchmarks.engine_load import (
     wait_for_dram,
     write_stamps,
 )
-from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, log_progress
+from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure, measure_in_turns
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
@@ -168,13 +169,10 @@ def format_rates(ours: Sequence[float], fio: Sequence[float]) -> tuple[str, str,
 def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:
     rounds = 3 if size is FULL else 1
     has_fio = shutil.which("fio") is not None
-    fio = []
-    transfers = []
-    for number in range(rounds):
-        log_progress(f"  round {number + 1}")
-        if has_fio:
-            fio.append(measure_fio(chunk_size))
-        transfers.append(measure_node(chunk_size))
+    sides: list[Callable[[int], Any]] = [measure_node, measure_fio] if has_fio else [measure_node]
+    measured = measure_in_turns(sides, rounds, chunk_size)
+    transfers = [ours for ours, *_ in measured]
+    fio = [theirs for _, theirs in measured] if has_fio else []
     stores, cold_loads, full_loads = zip(*transfers, strict=True)
     write_rates = [min(each.moved, each.written - each.cancelled) / each.seconds for each in stores]
     read_rates = [min(each.moved, each.read) / each.seconds for each in cold_loads]

@@ -21,9 +21,7 @@ from statistics import quantiles
 from tempfile import TemporaryDirectory
 from time import perf_counter
 
-from benchmarks.measure import (
-    TimedInterval,
-)
+from benchmarks.measure import TimedInterval, measure_in_turns
 from pinfold.core.answers import BatchAnswer, Created, Pinned
 from pinfold.core.commands import Batch, Command, Create, OpenSession, Pin, PinPrefix, Spec, Unpin
 from pinfold.core.directory import Directory
@@ -157,11 +155,8 @@ def compare_with_commit(commit: str, rounds: int) -> bool:
         with start_worker(Path(folder)) as old, start_worker(ROOT) as new:
             for kind in OPERATIONS:
                 for batch in BATCHES:
-                    ratios = []
-                    for turn in range(rounds):
-                        order = (old, new) if turn % 2 else (new, old)
-                        seconds = {measure: measure(kind, batch) for measure in order}
-                        ratios.append(seconds[old] / seconds[new])
+                    seconds = measure_in_turns([new, old], rounds, kind, batch)
+                    ratios = [old_s / new_s for new_s, old_s in seconds]
                     low, median, high = quantiles(ratios)
                     medians.append(median)
                     print(

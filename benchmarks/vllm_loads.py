@@ -25,7 +25,7 @@ import numpy as np
 import torch
 
 from benchmarks.clusters import CELL, TENANT, run_site
-from benchmarks.measure import log_progress
+from benchmarks.measure import log_progress, measure_in_turns
 from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.paged import Piece
@@ -136,7 +136,9 @@ def measure_gb_per_s(move_request: Callable[[], None]) -> float:
 
 
 def compare_rates(ours: Callable[[], None], reference: Callable[[], None]) -> float:
-    rounds = [(measure_gb_per_s(ours), measure_gb_per_s(reference)) for _ in range(ROUNDS)]
+    rounds = measure_in_turns(
+        [partial(measure_gb_per_s, side) for side in (ours, reference)], ROUNDS
+    )
     log_progress("GB/s: " + ", ".join(f"{a:.2f} against {b:.2f}" for a, b in rounds))
     return median(a / b for a, b in rounds)
 
@@ -175,7 +177,7 @@ def measure_recompute() -> Iterator[Result]:
             engine = stack.enter_context(start(kv_transfer_config=transfer))
             engine.run(limit_load_rate, slowdown * prompt_s / chunks)
             timers.append(partial(time_first_token, engine))
-        results = [[timer() for timer in timers] for _ in range(ROUNDS * PROMPTS_PER_ROUND)]
+        results = measure_in_turns(timers, ROUNDS * PROMPTS_PER_ROUND)
     uncached, missed, slow, fast = zip(*results, strict=True)
     for name, times in ("no cache", uncached), ("miss", missed), ("slow", slow), ("fast", fast):
         log_progress(f"{name}, ms: " + " ".join(f"{s * 1e3:.0f}" for s, _ in times))

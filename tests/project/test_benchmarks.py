@@ -32,6 +32,7 @@ from benchmarks.measure import (
     TimedInterval,
     compare_systems,
     format_figure,
+    measure_in_turns,
 )
 
 TINY = RunSize(rounds=2, slice_s=0.01, groups=2_000, churn=200)
@@ -62,6 +63,14 @@ def test_benchmark_alternates_systems_and_computes_ratio_per_round() -> None:
     summary = line.to_json()
     assert summary["ratio"] == {"min": 0.3333, "median": 0.5, "max": 1.0}
     assert summary["ours"]["per_s"] == 30
+
+
+def test_rounds_alternate_but_results_keep_their_order() -> None:
+    def make_side(name):
+        return lambda turns: f"{name}{next(turns)}"
+
+    results = measure_in_turns(list(map(make_side, "abc")), 3, iter(range(9)))
+    assert results == [["a0", "b1", "c2"], ["a5", "b4", "c3"], ["a6", "b7", "c8"]]
 
 
 def test_benchmark_without_comparison_system_reports_only_pinfold() -> None:
