@@ -10,7 +10,7 @@ from __future__ import annotations
 from attrs import define
 
 from pinfold.core import answers, commands, orders, reports, requests
-from pinfold.core.ids import CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Reason, Tier
 from pinfold.core.requests import Payload
 
 
@@ -241,8 +241,27 @@ class ForTenant:
     event: commands.Command | commands.SessionCall | commands.Query
 
 
+@define
+class UsageSaved:
+    """An earlier directory has saved this order of use, which ranks the groups adopted from now on.
+
+    `Directory.capture_usage` builds it. It is only a hint for eviction, and no peer can send it.
+    """
+
+    revision: int
+    """The revision at that time. Content that was written later counts as more recently used."""
+    uses: tuple[tuple[GroupId, int], ...]
+    """Each group with its number of uses, least recently used first."""
+
+
 DirectoryEvent = (
-    Tick | commands.Command | commands.SessionCall | commands.Query | reports.NodeReport | ForTenant
+    Tick
+    | commands.Command
+    | commands.SessionCall
+    | commands.Query
+    | reports.NodeReport
+    | ForTenant
+    | UsageSaved
 )
 NodeEvent = (
     Tick

@@ -61,6 +61,7 @@ _STATEMENTS: Final = {
     "CAP-2": "eviction meets a reduced capacity or quota",
     "EVICT-1": "every eviction has a cause",
     "EVICT-2": "tails and lower priorities are evicted first",
+    "EVICT-3": "adopted groups rank in their saved order of use, or else in the order of writing",
     "TTL-1": "an unheld group expires one TTL after its last use",
     "TENANT-1": "a tenant sees and changes only its own groups",
     "QUOTA-1": "no new copy exceeds a quota",

@@ -177,6 +177,8 @@ class DirectoryConfig:
     """
     learns_reuse: bool = True
     """Whether `adaptive` keeps the chains that are likely to return for longer than newer ones."""
+    expects_late_nodes: bool = True
+    """Whether a node may report its copies long after a restore. False if there is only one."""
 
     @property
     def weights(self) -> Weights:

@@ -18,7 +18,7 @@ class AccessStats(NamedTuple):
     """Access statistics of one group."""
 
     touch: int
-    """The serial number of the last use."""
+    """The serial number of the last use. It is negative for a use before the group's adoption."""
     used_at_ms: int
     uses: int
     value: int
@@ -39,6 +39,15 @@ class MissedChunk(NamedTuple):
     value: int
     reuse_bonus: int
     lookups: int
+
+
+class SavedUse(NamedTuple):
+    """A group's entry in `UsageSaved`."""
+
+    revision: int
+    later_groups: int
+    """How many groups were used more recently."""
+    uses: int
 
 
 NEVER_USED: Final = AccessStats(0, 0, 0, 0, 0, 0)
@@ -76,6 +85,8 @@ class Usage(Part):
     """
     unsaved: dict[GroupId, int] = soft(dict)
     """Groups whose last use is not yet persisted, with the revision of that use."""
+    saved_uses: dict[GroupId, SavedUse] = soft(dict)
+    """The entries of the last `UsageSaved` whose groups have not been adopted."""
     partial_hits: dict[GroupId, PartialHits] = soft(dict, Trait.LARGE)
     reuse: ReuseModel = soft(ReuseModel)
     placed: int = soft(0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from pinfold.core import commands, reports
 from pinfold.core.directory.policy.balancing import AUTOMATIC_ORDINAL
 from pinfold.core.directory.state import Copy, DirectoryState, Group, GroupRecord
@@ -298,7 +300,26 @@ def check_adoption_starts_ttl(step: Step) -> None:
             require(
                 usage.used_at_ms == step.now, "TTL-1", "an adopted group's TTL starts in the past"
             )
-            require(not usage.uses, "QUERY-2", "adoption counts as a read")
+            saved = step.before.usage.saved_uses.get(new.group.id)
+            is_saved = saved is not None and usage.uses == saved.uses
+            require(not usage.uses or is_saved, "QUERY-2", "adoption counts as a read")
+
+
+@on_change()
+def check_adoption_keeps_order_of_writing(step: Step) -> None:
+    """EVICT-3: without a saved order, the groups that one step adopts rank as they were written."""
+    adopted = {
+        new.group.id: max(copy.id.content_revision for copy in new.copies)
+        for old, new in step.transitions
+        if old is None and any(copy.role is not INCOMING for copy in new.copies)
+    }
+    ranks = sorted(
+        (written, get_usage(step.after, group).value)
+        for group, written in adopted.items()
+        if group not in step.before.usage.saved_uses and len(step.after.copies.get(group, ())) == 1
+    )
+    for (written, rank), (later, later_rank) in pairwise(ranks):
+        require(written == later or rank < later_rank, "EVICT-3", "newer content would go first")
 
 
 @on_change()

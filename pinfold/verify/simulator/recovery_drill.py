@@ -5,6 +5,7 @@ The drill invents the writes of a lost history, so it does not use the reference
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from pinfold.core import commands, orders, reports
@@ -12,7 +13,7 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.effects import Ready
-from pinfold.core.events import Tick
+from pinfold.core.events import Tick, UsageSaved
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, REPLICA, CopyId, GroupId, NodeName, Peer, Tier
 from pinfold.core.reports import Condition, InventoryEntry
@@ -168,6 +169,9 @@ class RecoveryDrill(Walker):
         self.now += self.config.repair_ms
         self.step(Tick())
         expected = self._list_newest()
+        hint = self._draw_saved_usage(last_revision)
+        self.step(hint)
+        in_order = self._sort_by_last_use(hint)
         self._report_files(nodes, adopt=adopt)
         if adopt:
             found = {
@@ -179,8 +183,30 @@ class RecoveryDrill(Walker):
             surplus = sorted(found - expected)
             require(not lost, "COPY-2", f"a restore loses {lost}")
             require(not surplus, "COPY-2", f"a restore keeps the outdated or purged {surplus}")
+            ranked = [key for key, _ in self.directory.capture_usage().uses if key in in_order]
+            is_sorted = ranked == [key for key in in_order if key in self.state.groups]
+            require(is_sorted, "EVICT-3", "adopted groups are out of order")
         self._check_locations_are_reconciled()
         self.reload()
+
+    def _draw_saved_usage(self, revision: int) -> UsageSaved:
+        """Return no order, one that is older than all files, or a random one of their groups."""
+        groups = {entry.spec.group for files in self.files.values() for entry in files.values()}
+        uses = [(group, self.rng.pick(range(9))) for group in sorted(groups)]
+        shuffled = tuple(sorted(uses, key=itemgetter(1)))
+        hints = UsageSaved(revision, ()), UsageSaved(0, shuffled), UsageSaved(revision, shuffled)
+        return self.rng.pick(hints)
+
+    def _sort_by_last_use(self, hint: UsageSaved) -> list[GroupId]:
+        """EVICT-3: return the unrecorded groups that have one file, least recently used first."""
+        written = [
+            (key.content_revision, entry.spec.group)
+            for files in self.files.values()
+            for key, entry in files.items()
+        ]
+        groups = [group for _, group in sorted(written)]
+        order = [group for group, _ in hint.uses] if hint.revision and hint.uses else groups
+        return [key for key in order if groups.count(key) == 1 and key not in self.state.groups]
 
     def _restore(self, *, adopt: bool) -> None:
         beyond = restoration.revision_upper_bound_for_time(UNIX_TIME + 1)

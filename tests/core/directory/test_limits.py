@@ -324,6 +324,7 @@ TESTED_ELSEWHERE = {
     "weight_priority",
     "weight_replicas",
     "balance_mib_per_s",
+    "expects_late_nodes",  # in test_local_cache_reopening
     "learns_reuse",  # in test_local_cache_persistence
 }
 """Durations, watermarks and switches that other files test.

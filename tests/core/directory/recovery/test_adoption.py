@@ -9,6 +9,7 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import commands, effects, orders, reports
+from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.records.table import MOVING, READABLE
 from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.recovery.adoption import is_post_restore_inventory_pending
@@ -654,3 +655,20 @@ def test_one_order_identifies_1024_copies_or_looks_up_2048_objects():
     report_listing(ctx, ids["stored"], ids["load_source"], *unknown)
     (_, identify), (_, scan) = list_orders(ctx)
     assert (identify.copies, scan.sought) == (tuple(unknown[:1_024]), tuple(unknown[:2_048]))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_adopted_groups_are_evicted_in_the_order_of_writing(world_after_metadata_restore, restarts):
+    world = world_after_metadata_restore
+    names = "BCDEFG"
+    entries = [
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(number), name)
+        for number, name in enumerate(names)
+    ]
+    world.register(N2, ready=False)
+    world.send_inventory(N2, entries[::-1])
+    if restarts:
+        world.restart()
+    ranking.rebuild_ranks(world.state, world.directory.config)
+    (ranks,) = world.state.ranking.eviction_order[N2]
+    assert [rank[-1] for rank in ranks] == list(map(group_id_of, names))
