@@ -38,6 +38,8 @@ def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
         restore_configured_tier_capacity(ctx)
         resume_write_behind(ctx)
         ctx.state.flush_queue = list_memory_only_copies(ctx.state)
+        if ctx.state.reads:  # the directory ignores the reads in a final heartbeat
+            ctx.heartbeat_due = True
     else:
         ctx.ignore_event()
 

@@ -32,7 +32,10 @@ from pinfold.core.node.state import (
     StorageOp,
     find_instance_in_tier,
 )
-from pinfold.core.node.tier_space import release_spare_instances_that_do_not_fit
+from pinfold.core.node.tier_space import (
+    release_spare_instances_that_do_not_fit,
+    retry_flush_of_copy,
+)
 from pinfold.core.reports import Condition, TierChanged
 
 MOVE_CANDIDATES_MAX = 64
@@ -117,6 +120,8 @@ def on_local_move_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> 
         _abort_local_move(ctx, copy, target)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
         discard_bad_instance(ctx, op.copy, move.source, event.reason)
+    elif event.reason is Reason.NO_SPACE:
+        retry_flush_of_copy(ctx.state, op.copy)
     release_retired_instances_not_in_use(ctx, op.copy)
 
 

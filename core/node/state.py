@@ -582,6 +582,8 @@ class NodeState:
     """With `write_behind`, the verified copies without a complete file, newest last."""
     queued_releases: dict[Medium, deque[Instance]] = soft(dict)
     """The releases that neither run nor have a retry timer, oldest first. No step visits them."""
+    flush_retries: dict[CopyId, int] = soft(dict)
+    """How often each copy has returned to `flush_queue` for lack of space."""
 
     def copy(self) -> NodeState:
         """Return an independent state. Dicts are copied, and the immutable records are shared."""

@@ -8,19 +8,23 @@ from __future__ import annotations
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Tier
+from pinfold.core.ids import CopyId, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import (
     release_retired_instances_not_in_use,
 )
 from pinfold.core.node.state import (
+    NodeState,
     OpKind,
     Stage,
     StorageOp,
     find_instance_in_tier,
     find_spare_instance_of_copy,
 )
+
+FLUSH_RETRIES_MAX = 4
+"""How often a flush returns to one copy. Each try may evict, and evicting may free no space."""
 
 
 def count_header_slots(ctx: StepContext, tier: Tier, additional: int) -> int:
@@ -57,6 +61,19 @@ def release_spare_instances_that_do_not_fit(ctx: StepContext, tier: Tier) -> Non
             )
         ctx.replace_copy_instance_in_tier(copy, evolve(spare, stage=Stage.RETIRING))
         release_retired_instances_not_in_use(ctx, copy.id)
+        retry_flush_of_copy(state, copy.id)
+
+
+def retry_flush_of_copy(state: NodeState, copy: CopyId) -> None:
+    """Let a running flush ask for space for a copy whose file did not fit, or was displaced.
+
+    Only a failed write reveals the device's limit, and a short-lived node's first is in its flush.
+    """
+    queue = state.flush_queue
+    retries = state.flush_retries.get(copy, 0)
+    if queue is not None and retries < FLUSH_RETRIES_MAX and copy not in queue:
+        state.flush_retries[copy] = retries + 1
+        queue.append(copy)
 
 
 def reduce_capacity_of_full_tier(ctx: StepContext, op: StorageOp) -> None:

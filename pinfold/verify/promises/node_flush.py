@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from pinfold.core import effects, reports
-from pinfold.core.ids import CopyId, Tier
-from pinfold.core.node import flushing, local_moves
+from pinfold.core.ids import CopyId, Reason, Tier
+from pinfold.core.node import flushing, local_moves, tier_space
 from pinfold.core.node.state import Copy, NodeState, OpKind, Stage
 from pinfold.verify.promises.node_step import (
     NodeStep,
@@ -42,6 +42,25 @@ def _is_owed(step: NodeStep, copy: Copy) -> bool:
 
 def _was_pending(step: NodeStep, key: CopyId) -> bool:
     return step.before.flush_queue is None or key in step.before.flush_queue
+
+
+@on_active_node()
+def check_flush_returns_to_copy_without_space(step: NodeStep) -> None:
+    """FLUSH-1: a copy whose write found the disk full is queued again, but not without a limit."""
+    before, after = step.before, step.after
+    op = step.op
+    if before.flush_queue is None or op is None or step.failure is not Reason.NO_SPACE:
+        return
+    if op.kind is not OpKind.CLONE or op.copy not in before.moves or op.copy in before.flush_queue:
+        return
+    if is_verified(after.copies.get(op.copy)) and not _has_lasting_file(after, op.copy):
+        retries = before.flush_retries.get(op.copy, 0)
+        if op.copy in (after.flush_queue or ()):
+            is_counted = retries < after.flush_retries[op.copy] <= tier_space.FLUSH_RETRIES_MAX
+            require(is_counted, "FLUSH-1", "a flush retries {} without a limit", op.copy)
+        else:
+            is_hopeless = retries >= tier_space.FLUSH_RETRIES_MAX or not _may_free_space(step)
+            require(is_hopeless, "FLUSH-1", "a flush gives up {} at a full disk", op.copy)
 
 
 def _count_free_disk_slots(step: NodeStep) -> int:

@@ -158,7 +158,9 @@ def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
     if not step.link.registered:
         return
     is_sent = bool(step.list_sent(reports.Heartbeat))
-    if (step.is_tick and step.old_link.heartbeat_at <= step.now) or _has_news_about_space(step):
+    is_due = step.is_tick and step.old_link.heartbeat_at <= step.now
+    starts_flush = step.before.flush_queue is None and step.after.flush_queue is not None
+    if is_due or (starts_flush and step.before.reads) or _has_news_about_space(step):
         require(is_sent, "TIME-1", "a heartbeat is missing")
     elif is_sent:
         may_have_grown = step.before.surplus or type(step.event) is events.QuarantineLifted

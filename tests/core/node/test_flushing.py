@@ -3,8 +3,8 @@
 import pytest
 
 from pinfold.core import events, orders, requests
-from pinfold.core.effects import CloneInstance, Ready
-from pinfold.core.ids import Tier
+from pinfold.core.effects import CloneInstance, Ready, ReleaseInstance
+from pinfold.core.ids import Reason, Tier
 from pinfold.core.node import flushing, tiering
 from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
 from pinfold.core.node.state import LocalMove, OpKind, Stage, StorageOp, TierRoom
@@ -74,7 +74,8 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
 
 
 def list_requested_slots(ready: Ready) -> list[int]:
-    return [send.message.evict[1] for send in ready.send if type(send.message) is Heartbeat]
+    sent = [send.message.evict for send in ready.send if type(send.message) is Heartbeat]
+    return [slots for request, slots in sent if request]
 
 
 def test_flush_repeats_its_eviction_request_for_five_seconds() -> None:
@@ -239,3 +240,29 @@ def test_flush_waits_for_local_moves_but_not_for_spills(source, is_complete):
     state = make_context().state
     state.ops[1] = StorageOp(1, OpKind.CLONE, C1, SSD, NOW, ((source, DRAM), (C1, SSD)))
     assert flushing.is_flush_complete(state) is is_complete
+
+
+def test_flush_retries_a_full_disk_four_times() -> None:
+    world = make_node_with_dram_copies(ssd=64)
+    world.step(events.EndAsked())
+    failures = 0
+    while world.operations and failures < 99:
+        writes = world.pending_operations(CloneInstance)
+        if refused := [each for each in writes if each.source.copy == C1]:
+            world.fail_io(refused[0], Reason.NO_SPACE)
+            world.node.state.shortfall.clear()  # as a periodic inventory does
+            failures += 1
+        else:
+            world.complete_io((writes or world.pending_operations(ReleaseInstance))[0])
+    assert failures == 5
+    assert is_flush_complete(world.node.state)
+    assert list_memory_only_copies(world.node.state) == [C1]
+
+
+def test_flush_returns_to_a_copy_whose_file_was_displaced() -> None:
+    world = make_node_with_dram_copies(ssd=64)
+    world.step(events.EndAsked())
+    first, second, _ = world.pending_operations(CloneInstance)
+    world.complete_io(first)
+    world.fail_io(second, Reason.NO_SPACE)
+    assert {first.source.copy, second.source.copy} == set(world.node.state.flush_queue)
