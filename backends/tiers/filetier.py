@@ -157,6 +157,16 @@ class FileTier:
         self._files.owner = mark
         self._files.vouch()
 
+    def list_owners(self) -> set[str]:
+        """Return the folder's mark or, if it has none, the marks in its files' headers."""
+        if mark := self._files.marked():
+            return {mark}
+        owners = set()
+        for copy in self.copies():
+            with suppress(TierLost, TierCorrupt, TierRefused):
+                owners.add(self._read_header(copy).owner)
+        return owners - {""}
+
     def write(
         self,
         instance: Instance,

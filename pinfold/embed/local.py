@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Unpack
@@ -27,7 +28,7 @@ from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tier import DeviceBuffer
 from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.backends.tiers.ssd import open_node_disk
+from pinfold.backends.tiers.ssd import SsdTier, open_node_disk
 from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
 from pinfold.client.loop import Loop
@@ -42,6 +43,13 @@ from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
 from pinfold.embed.exiting import flush_at_exit
+from pinfold.embed.folder import (
+    limit_to_usable_bytes,
+    open_disposable_disk,
+    restore_deleted_mark,
+    restore_deleted_metadata,
+)
+from pinfold.embed.order_file import OrderFile
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import run_to_completion
 from pinfold.loops.logs import Log, make_log
@@ -218,15 +226,16 @@ class _LocalWire(_InMemoryTransport):
         open_disk: Callable[[Path], FolderTier],
         hbm: HbmTier | None,
     ) -> None:
-        ports: dict[str, _InMemoryTransport] = {}
-        super().__init__(identity, ports)
+        super().__init__(identity, {})
         self.shared = SharedMappings()
         self.device = (
             None
             if hbm is None
             else LocalDevice(hbm, NodeName(settings.node.name), NODE, self._get_checksum_algorithm)
         )
-        self._open_disk = choose_disk_opener(settings, open_disk)
+        default_opener = open_disposable_disk if open_disk is open_node_disk else open_disk
+        self._open_disk = choose_disk_opener(settings, default_opener)
+        self._order_file: OrderFile | None = None
         self._lock = Lock()  # guards the wakeup descriptor
         self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Use poll(2): a server may have thousands of descriptors, and `select.select` rejects any
@@ -235,40 +244,50 @@ class _LocalWire(_InMemoryTransport):
         self._poller.register(self._wakeup_fd, select.POLLIN)
         self._host = _Host()
         self.is_closed = False
-        self.log = log = make_log("local", level="error" if path is None else "warning")
+        self.log = make_log("local", level="error" if path is None else "warning")
         with ExitStack() as stack:
             stack.callback(self._close_wakeup_fd)
-            self._directory = self._start_directory_loop(settings, path, ports, log)
-            self._directory.stats.tracer = make_tracer()
-            stack.callback(self._close_metadata_store)
-            self._node = self._make_node(settings, path, ports, log, stack)
-            self._node.stats.tracer = make_tracer()
-            self._wait_for_node_ready()
+            self._start_loops(settings, path, stack)
             self._stack = stack.pop_all()
 
-    def _start_directory_loop(
-        self, settings: Settings, path: Path | None, ports: dict[str, _InMemoryTransport], log: Log
-    ) -> DirectoryLoop:
-        def open_store() -> MetadataStore:
-            """Open a metadata store that persists no group records, only the revision ceiling.
-
-            The records are rebuilt from the disk tier.
-            """
-            backing_store = (
-                MemoryStore(RECORD_TYPES, check=False)
-                if path is None
-                else _open_revision_ceiling_store(path / "directory")
-            )
-            return CeilingStore(
-                backing_store,
-                on_error=lambda reason: log.warn_rate_limited(
-                    "ceiling", "failed to persist the next revision range", reason=reason
-                ),
-                next_floor=lambda: starting_revision_for_time(wall_time_ns()),
-            )
-
-        port = _InMemoryTransport(DIRECTORY, ports)
+    def _start_loops(self, settings: Settings, path: Path | None, stack: ExitStack) -> None:
+        open_store = partial(_open_metadata_store, path, self.log)
+        name = NodeName(settings.node.name)
+        disk = None
         store = open_store()
+        try:
+            if path is not None and settings.node.ssd_bytes >= SLOT_BYTES:
+                disk = self._open_disk(path / "ssd")
+                stack.callback(disk.close)
+                if self._open_disk is open_disposable_disk and isinstance(disk, SsdTier):
+                    usable = limit_to_usable_bytes(settings.node.ssd_bytes, disk, path / "ssd")
+                    settings = evolve(settings, node=evolve(settings.node, ssd_bytes=usable))
+                if not store.term:
+                    restore_deleted_metadata(store, disk, name)
+            self._directory = self._start_directory_loop(settings, store, open_store)
+        except BaseException:
+            store.close()
+            raise
+        stack.callback(self._close_metadata_store)
+        self._directory.stats.tracer = make_tracer()
+        state = self._directory.machine.state
+        if disk is not None:
+            restore_deleted_mark(disk, f"{state.cluster} {name}", was_marked=name in state.marks)
+        order_file = None if path is None else OrderFile(path)
+        if order_file is not None and (usage := order_file.load()):
+            self._directory.driver.handle(usage, self._now_ms())
+        self._node = self._make_node(settings, disk, stack)
+        self._node.stats.tracer = make_tracer()
+        self._wait_for_node_ready()
+        if order_file is not None:  # only now is the order complete
+            order_file.skip_changes(self._directory.machine)
+            stack.callback(lambda: order_file.close(self._directory.machine))
+            self._order_file = order_file
+
+    def _start_directory_loop(
+        self, settings: Settings, store: MetadataStore, open_store: Callable[[], MetadataStore]
+    ) -> DirectoryLoop:
+        port = _InMemoryTransport(DIRECTORY, self._ports)
         # Start from a revision derived from the current time. The data folder may be a duplicate
         # whose disk tier is newer than its metadata.
         floor = starting_revision_for_time(wall_time_ns()) if store.term else 0
@@ -276,23 +295,13 @@ class _LocalWire(_InMemoryTransport):
         # Write-behind evicts after a put. A learned bonus of the older groups would make the new
         # one the victim, and the last groups would not survive a stop.
         config = evolve(settings.directory_config(), learns_reuse=not settings.node.ssd_bytes)
+        config = evolve(config, expects_late_nodes=False)
         # The directory never gets the stop request, because it evicts for the node's flush.
-        loop = DirectoryLoop(config, _Host(), port, open_store, log, identity=identity)
-        try:
-            loop.start(store)
-        except BaseException:
-            store.close()
-            raise
+        loop = DirectoryLoop(config, _Host(), port, open_store, self.log, identity=identity)
+        loop.start(store)
         return loop
 
-    def _make_node(
-        self,
-        settings: Settings,
-        path: Path | None,
-        ports: dict[str, _InMemoryTransport],
-        log: Log,
-        stack: ExitStack,
-    ) -> NodeLoop:
+    def _make_node(self, settings: Settings, disk: FolderTier | None, stack: ExitStack) -> NodeLoop:
         config = settings.node_config(NODE)
         # This cache runs in the caller's process, where HBM is faster than DRAM, so put HBM first.
         sorted_tiers = tuple(sorted(config.tiers, key=lambda capacity: capacity.tier))
@@ -308,8 +317,9 @@ class _LocalWire(_InMemoryTransport):
             elif capacity.tier is Tier.DRAM:
                 tiers[Tier.DRAM] = self._make_dram_tier(capacity.slots)
             else:
-                assert path is not None
-                tiers[Tier.SSD] = folders[config.name] = self._open_disk(path / "ssd")
+                assert disk is not None
+                tiers[Tier.SSD] = folders[config.name] = disk
+                continue  # the stack already closes it
             stack.callback(tiers[capacity.tier].close)
         executor = _CopyingExecutor(
             tiers, workers=settings.node.workers, limit=settings.node.work_max
@@ -318,13 +328,13 @@ class _LocalWire(_InMemoryTransport):
         self._storage_executor = executor
         self._poller.register(executor.fileno(), select.POLLIN)
         boot = f"local-{wall_time_ns():x}-{os.urandom(8).hex()}"
-        port = _InMemoryTransport(NODE, ports)
+        port = _InMemoryTransport(NODE, self._ports)
         loop = NodeLoop(
             Node(config, boot),
             self._host,
             port,
             executor,
-            log,
+            self.log,
             folders=folders,
             found=deque(),
             retry_unreadable=lambda _: None,
@@ -375,7 +385,10 @@ class _LocalWire(_InMemoryTransport):
         until_ms = self._now_ms() + timeout_ms
         while True:
             self._run_until_idle()
-            left_ms = until_ms - self._now_ms()
+            now_ms = self._now_ms()
+            if self._order_file is not None:
+                self._order_file.save_if_due(self._directory.machine, now_ms)
+            left_ms = until_ms - now_ms
             if (
                 self.inbox
                 or left_ms <= 0
@@ -422,11 +435,10 @@ class _LocalWire(_InMemoryTransport):
 
         Return whether a caller woke the loop.
         """
-        due_times = [
-            due
-            for due in (self._directory.next_wakeup_ms, self._node.next_wakeup_ms)
-            if due is not None
-        ]
+        alarms = [self._directory.next_wakeup_ms, self._node.next_wakeup_ms]
+        if self._order_file is not None and not self._host.stop_reason:
+            alarms.append(self._order_file.find_due_ms(self._directory.machine))
+        due_times = [due for due in alarms if due is not None]
         wait_ms = max(0, min([timeout_ms, *[due - self._now_ms() for due in due_times]]))
         if self._wakeup_fd not in self._poll_ready_fds(wait_ms):
             return False
@@ -469,8 +481,28 @@ class _LocalWire(_InMemoryTransport):
             while self._node.run_once() is None:
                 self._directory.run_once()
                 self._wait_for_event(0 if self._ports[NODE].inbox else 10)
+            self._directory.run_once()  # the node has just reported the last reads
         self.is_closed = True
         return 0
+
+
+def _open_metadata_store(path: Path | None, log: Log) -> MetadataStore:
+    """Open a metadata store that persists no group records, only the revision ceiling.
+
+    The records are rebuilt from the disk tier.
+    """
+    backing_store = (
+        MemoryStore(RECORD_TYPES, check=False)
+        if path is None
+        else _open_revision_ceiling_store(path / "directory")
+    )
+    return CeilingStore(
+        backing_store,
+        on_error=lambda reason: log.warn_rate_limited(
+            "ceiling", "failed to persist the next revision range", reason=reason
+        ),
+        next_floor=lambda: starting_revision_for_time(wall_time_ns()),
+    )
 
 
 def _open_revision_ceiling_store(path: Path) -> MetadataStore:

@@ -207,7 +207,11 @@ def test_local_cache_accepts_a_custom_disk_tier(tmp_path: Path) -> None:
         with pinfold.LocalCache("1MiB", "8MiB", tmp_path, open_disk=open_custom_tier) as cache:
             cache.put_cache(make_key("a"), [make_content("a", 100)])
             assert has_content(cache, "a", 100)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["directory", "mine"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        "directory",
+        "mine",
+        "pinfold.order",
+    ]
     assert (tmp_path / "mine" / "mark").is_file()
 
 
