@@ -195,6 +195,8 @@ class Scenario:
 
     @contextmanager
     def _start_engine(self, cluster, engine, extra, options):
+        from tests.engines.newest_on_cpu import IS_NEWEST
+
         variation = self.variation
         self._uuids = {}
         extra = extra | variation.extra | {"tier": engine.tier}
@@ -202,6 +204,8 @@ class Scenario:
         transfer["kv_connector_module_path"] = self.connector_module
         options = options | LAYOUTS[engine.layout] | engine.flags | {"kv_transfer_config": transfer}
         options |= TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
+        if engine.layout == "pipeline" and not IS_NEWEST:
+            options["async_scheduling"] = False  # the CPU runner of vLLM 0.32 refuses it
         self._setting = engine.setting
         options |= engine.setting.flags | {"environment": engine.setting.environment}
         if draft := self.references.make_speculative_config(variation, engine.setting):

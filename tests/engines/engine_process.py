@@ -27,6 +27,7 @@ from vllm.model_executor.models import registry
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
 
+from tests.engines.modes import assert_modes, keep_modes_on_cpu
 from tests.engines.states_on_cpu import UnfusedStateCopies
 
 FORK = multiprocessing.get_context("fork")
@@ -46,6 +47,7 @@ SMALL = {
     "max_num_seqs": 4,
     "max_num_batched_tokens": 1_024,
     "enable_prefix_caching": True,
+    "async_scheduling": False,
     "kv_cache_memory_bytes": 64 << 20,
 }
 
@@ -115,6 +117,7 @@ class Engine:
 
     def start(self, model, **options):
         options = SMALL | options
+        keep_modes_on_cpu(is_async=options["async_scheduling"])
         if options.get("nnodes") == 2:
             with socket.create_server(("127.0.0.1", 0)) as free:
                 options |= {"master_addr": "127.0.0.1", "master_port": free.getsockname()[1]}
@@ -123,6 +126,7 @@ class Engine:
             UnfusedStateCopies().install()
         self.llm = LLM(str(model), **options)
         self.core = self.llm.llm_engine.engine_core.engine_core
+        assert_modes(self.core, options)
         if options.get("pipeline_parallel_size", 1) > 1:
             # In eager mode on a CPU, nothing else allocates the buffers between the stages.
             self.llm.collective_rpc("execute_dummy_batch")
@@ -235,7 +239,7 @@ class Engine:
 
     def settle(self):
         """Step the engine until it is idle, because stores progress only while it steps."""
-        while self.core.scheduler.has_requests():
+        while self.core.scheduler.has_requests() or self.core.batch_queue:
             self.llm.llm_engine.step()
             time.sleep(0.002)
 

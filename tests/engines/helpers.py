@@ -99,6 +99,12 @@ def require_engine(engine):
     return [skip, pytest.mark.filterwarnings("ignore")]
 
 
+def list_seeds(count, in_ci):
+    if chosen := os.environ.get("PINFOLD_SEEDS"):
+        return [int(seed) for seed in chosen.split()]
+    return [pytest.param(seed, marks=() if seed in in_ci else SLOW) for seed in range(count)]
+
+
 def read_command_from_docs(engine: str, endpoint: str) -> list[str]:
     """Return the arguments of an engine's documented command, with `endpoint` filled in."""
     page = "vllm.md" if engine == "vllm" else "others.md"
@@ -250,6 +256,20 @@ def make_tier_config(**tier):
     }
 
 
+def assert_server_cache_flags(url, flags):
+    """Compare the flags of the KV cache, which the CPU platform may reset, with the metrics."""
+    with urlopen(f"{url}/metrics", timeout=300) as response:
+        [labels] = re.findall(
+            r"^vllm:cache_config_info{(.*)}", response.read().decode(), re.MULTILINE
+        )
+    running = dict(re.findall(r'(\w+)="(.*?)"', labels))
+    for flag in flags:
+        name, _, value = flag.removeprefix("--").removeprefix("no-").partition("=")
+        if found := running.get(name.replace("-", "_")):
+            asked = value or str(not flag.startswith("--no-"))
+            assert found == asked, f"the server runs with {found} despite {flag}"
+
+
 @contextmanager
 def run_vllm_servers(model, endpoint, *flags, count=2, command=None):
     """Start servers, by default with the guide's command. Yield the URL and process of each."""
@@ -297,6 +317,8 @@ def run_vllm_servers(model, endpoint, *flags, count=2, command=None):
         wait_until(
             lambda: all(is_up(*server) for server in servers), "the servers are up", wait_s=900
         )
+        for url, _ in servers:
+            assert_server_cache_flags(url, flags)
         yield servers
 
 

@@ -30,8 +30,6 @@ from vllm.utils.hashing import sha256
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import core
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request
@@ -61,6 +59,7 @@ class Model(NamedTuple):
     """How many prompts of maximum length the device's KV cache holds."""
     is_async: bool = False
     """Whether a step may be scheduled before the previous one has ended."""
+    policy: str = "fcfs"
 
     def make_layer_specs(self) -> dict[str, Any]:
         elements = self.shard_bytes // torch.bfloat16.itemsize
@@ -104,16 +103,22 @@ class ModellessEngine:
         self._names = map(str, count())
         self._cached_tokens: dict[str, int] = {}
 
-    def make_request(
-        self, prompt: Sequence[int], max_tokens: int = 1, **transfer_params: Any
-    ) -> Any:
+    def make_request(self, prompt: Sequence[int], **options: Any) -> Any:
         tokens = [number for number in prompt for _ in range(CHUNK_TOKENS)] + [0]
+        return self.make_token_request(tokens, **options)
+
+    def make_token_request(
+        self, tokens: list[int], max_tokens: int = 1, priority: int = 0, **transfer_params: Any
+    ) -> Any:
         extra_args = {"kv_transfer_params": transfer_params}
         sampling = SamplingParams(max_tokens=max_tokens, extra_args=extra_args)
-        return Request(next(self._names), tokens, sampling, None, block_hasher=self._hasher)
+        name = next(self._names)
+        return Request(name, tokens, sampling, None, block_hasher=self._hasher, priority=priority)
 
     def add(self, prompt: Sequence[int], **options: Any) -> str:
-        request = self.make_request(prompt, **options)
+        return self.add_request(self.make_request(prompt, **options))
+
+    def add_request(self, request: Any) -> str:
         self._cached_tokens[request.request_id] = request.num_tokens
         self.scheduler.add_request(request)
         return str(request.request_id)
@@ -207,7 +212,7 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
         skip_tokenizer_init=True,
         dtype="bfloat16",
         enforce_eager=True,
-        async_scheduling=model.is_async,
+        scheduling_policy=model.policy,
         enable_prefix_caching=True,
         tensor_parallel_size=model.ranks,
         max_num_batched_tokens=model.step_chunks * CHUNK_TOKENS,
@@ -215,6 +220,7 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
         disable_hybrid_kv_cache_manager=False,
         kv_transfer_config=transfer,
     ).create_engine_config()
+    config.scheduler_config.async_scheduling = model.is_async  # the CPU platform turns it off
     config.cache_config.block_size = CHUNK_TOKENS
     config.cache_config.kv_cache_layout = "LBHNC"
     if model.recurrent_groups:
@@ -255,8 +261,17 @@ def _start_worker(config: Any, kv: Any, model: Model, rank: int) -> Any:
     return worker
 
 
+def _assert_modes(scheduler: Any, model: Model) -> None:
+    assert (scheduler.vllm_config.max_concurrent_batches > 1) == model.is_async
+    assert scheduler.max_num_scheduled_tokens == model.step_chunks * CHUNK_TOKENS
+    assert scheduler.policy.value == model.policy
+    assert scheduler.kv_cache_manager.enable_caching
+
+
 @contextmanager
-def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEngine]:
+def start_modelless_engine(
+    model: Model, kv_role: str = "kv_both", **options: Any
+) -> Iterator[ModellessEngine]:
     """Use `PinfoldConnector` if the options have an endpoint, and else vLLM's own offloading."""
     is_pinfold = "endpoint" in options
     if is_pinfold:
@@ -265,8 +280,8 @@ def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEn
     transfer = KVTransferConfig(
         kv_connector="PinfoldConnector" if is_pinfold else "OffloadingConnector",
         kv_connector_module_path="pinfold.engines.vllm" if is_pinfold else None,
-        kv_role="kv_both",
-        kv_connector_extra_config=options | {"blocks_per_chunk": 1},
+        kv_role=kv_role,
+        kv_connector_extra_config={"blocks_per_chunk": 1} | options,
     )
     with ExitStack() as stack:
         config = _make_config(stack.enter_context(TemporaryDirectory()), model, transfer)
@@ -279,7 +294,8 @@ def start_modelless_engine(model: Model, **options: Any) -> Iterator[ModellessEn
                 stack.callback(workers[-1].shutdown)
         with patch("pinfold.engines.vllm.connector.EngineHooks"):  # there are no weights to watch
             outputs = StructuredOutputManager(config)
-            kind = AsyncScheduler if model.is_async else Scheduler
+            kind = config.scheduler_config.get_scheduler_cls()
             scheduler = kind(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)
         stack.callback(scheduler.connector.shutdown)
+        _assert_modes(scheduler, model)
         yield ModellessEngine(scheduler, workers)

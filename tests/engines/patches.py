@@ -198,7 +198,7 @@ def replace_model_runner(_):
 
 def skip(path, _):
     """A mutant: the function or method at this path does nothing."""
-    patch(path, lambda *_: None).start()
+    patch(path, lambda *_, **__: None).start()
 
 
 def probe_every_declined_load(_):

@@ -5,6 +5,7 @@ the GPU packages, device events, pinned memory, the two copies between the devic
 pool, and the page hash.
 """
 
+import argparse
 import hashlib
 import multiprocessing
 import os
@@ -90,6 +91,21 @@ def replace_gpu_code_with_stubs():
     MHATokenToKVPoolHost.backup_from_device_all_layer = copy_to_host
 
 
+def assert_flags(running, flags):
+    """Assert that a scheduler's settings have each flag that is a switch, a number or a name."""
+    from sglang.srt.server_args import ServerArgs
+
+    parser = argparse.ArgumentParser()
+    ServerArgs.add_cli_args(parser)
+    parsed = vars(parser.parse_args(flags))
+    assert running["disable_overlap_schedule"] == parsed["disable_overlap_schedule"]
+    for flag in flags:
+        action = parser._option_string_actions.get(flag.partition("=")[0])
+        if action and isinstance(asked := parsed[action.dest], int | float | str):
+            found = running[action.dest]
+            assert found in (asked, "<redacted>"), f"the engine runs with {found!r} despite {flag}"
+
+
 class Engine:
     """An SGLang engine whose public methods `forked.EngineProxy` calls by name, through a pipe."""
 
@@ -110,6 +126,8 @@ class Engine:
         rendezvous = f"file://{args.file_storage_path}.rendezvous"
         os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
         self.sglang = engine.Engine(server_args=args)
+        for running in self.sglang.get_server_info()["internal_states"]:
+            assert_flags(running, flags)
 
     def run(self, function):
         """Call a module-level function in the engine's process, which the scheduler inherits."""

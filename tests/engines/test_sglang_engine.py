@@ -74,7 +74,9 @@ def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {}), pat
 
 @SLOW
 def test_engines_share_cached_prompts_across_a_node_restart(cluster, model, tmp_path):
-    with start_engines(model, cluster.endpoint, tmp_path) as (first, second):
+    """With the overlap scheduler, which is the default."""
+    flags = [flag for flag in CPU_FLAGS if flag != "--disable-overlap-schedule"]
+    with start_engines(model, cluster.endpoint, tmp_path, flags) as (first, second):
         check_engines_share_cache(cluster, first.generate, second.generate, chunk_tokens=64)
 
 

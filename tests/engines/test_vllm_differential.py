@@ -23,7 +23,6 @@ It leaves out two cases that vLLM's CPU build gets wrong without any cache: batc
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
 
-import os
 from contextlib import ExitStack
 from functools import partial
 
@@ -32,7 +31,7 @@ import pytest
 from tests.compatibility.releases import extract_release
 from tests.engines.differential import References, Scenario, WrongAnswer
 from tests.engines.drafts import skip_without_speculation
-from tests.engines.helpers import SLOW, require_engine
+from tests.engines.helpers import SLOW, list_seeds, require_engine
 from tests.engines.patches import (
     skip_layer_in_loads,
     skip_self_test_of_shards,
@@ -63,12 +62,6 @@ def draw(seed):
     if seed < FIRST_VARIED_SEED:
         return draw_equal_engines(seed)
     return draw_variation(seed, can_speculate=not IS_NEWEST)
-
-
-def list_seeds(count, in_ci):
-    if chosen := os.environ.get("PINFOLD_SEEDS"):
-        return [int(seed) for seed in chosen.split()]
-    return [pytest.param(seed, marks=() if seed in in_ci else SLOW) for seed in range(count)]
 
 
 @pytest.mark.parametrize("seed", list_seeds(80, CI_SEEDS))

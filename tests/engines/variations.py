@@ -186,9 +186,7 @@ def draw_differing_engines(seed, can_speculate=True):
 
 def draw_sharded_mtp(seed):
     """MLA with MTP on one and two ranks. Two consecutive seeds cover both directions."""
-    # On a CPU, MLA has no chunked prefill. With MTP, vLLM then never schedules a longer prompt.
-    flags = {"max_num_batched_tokens": 1_024}
-    engines = EngineChoice("one worker", flags), EngineChoice("tensor parallel", flags)
+    engines = EngineChoice("one worker"), EngineChoice("tensor parallel")
     return Variation("mla with MTP", engines[::-1] if seed % 2 else engines, "mtp", {"shards": 1})
 
 
