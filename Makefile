@@ -22,7 +22,6 @@ PROVE_FLAGS  ?=
 SPEC_FLAGS   ?=
 CHECK_FLAGS  ?=
 MUTANT_FLAGS ?=
-MUTATION_FLAGS ?=
 FIND_FLAGS ?=
 GPU_FLAGS ?=
 PARTS ?=
@@ -145,7 +144,7 @@ newest:
 	  PYTHON=$(PYTHON) tests/engines/run --latest && exit $$checks
 
 ### Verification (specs/verification.md)
-.PHONY: explore explore-share check-full swarm new-seeds prove spec mutants mutants-full mutation find
+.PHONY: explore explore-share check-full swarm new-seeds prove spec mutants mutants-full find
 
 ## Model-check the fast worlds with a coverage floor, and then their mutants
 # QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
@@ -192,12 +191,6 @@ mutants: transformers
 ## The same, and require each killer to pass on the unchanged code
 mutants-full: transformers
 	$(BIN)/python -m tests.mutants --full $(MUTANT_FLAGS)
-
-## Try a sample of automatic mutants; resumable
-# Without flags: against the checkers alone, then against the tests.
-mutation: $(STAMP)
-	@$(if $(MUTATION_FLAGS),,$(BIN)/python -m tests.mutation --checkers --jobs 2)
-	@$(BIN)/python -m tests.mutation $(MUTATION_FLAGS)
 
 ## Search pure functions for bugs with symbolic inputs
 find: $(STAMP)

@@ -80,7 +80,6 @@ nav:
       - specs/history.md
       - specs/tla.md
       - specs/mutants.md
-      - specs/mutation.md
       - specs/results.md
   - Project:
       - CONTRIBUTING.md

@@ -128,7 +128,7 @@ def _swap_in(edit: Edit, functions: dict[str, Any]) -> None:
         objects = functions[str(path)]
         if not function or not objects:
             raise ValueError(f"{edit.name} does not change one imported function of {file}")
-        install_mutant(objects, Mutant(file, function, 0, "", source, edit.name))
+        install_mutant(objects, Mutant(file, function, source, edit.name))
 
 
 def _read_outcome(done: JobResult) -> Outcome:

@@ -1,4 +1,4 @@
-"""Run mutants against the worlds and seeds that reach them (specs/mutation.md).
+"""Run mutants against the worlds and seeds that reach them (specs/mutants.md).
 
 The inputs are traced in rounds. After each round, every live mutant spends a further part of its
 CPU time on its most promising inputs. Tracing ends early when no mutant is left.
@@ -6,7 +6,6 @@ CPU time on its most promising inputs. Tracing ends early when no mutant is left
 
 from __future__ import annotations
 
-import json
 import resource
 import signal
 import time
@@ -14,10 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from math import log2
-from pathlib import Path
 from typing import Any
 
-from attrs import asdict, define, evolve, field
+from attrs import define, evolve, field
 
 from tests.mutants.edits import ROOT, Edit
 from tests.mutants.forked import Job, JobResult, SendMessage, run_jobs_in_forked_processes
@@ -50,7 +48,6 @@ MEMORY_BYTES_MAX = 4 << 30
 class Trace:
     """One input's run without a mutant."""
 
-    version: str
     outcome: str
     fingerprint: str
     seconds: float
@@ -62,7 +59,6 @@ class Trace:
 class Verdict:
     """What is known of one mutant. `outcome` is "" until it is final."""
 
-    version: str
     outcome: str = ""
     by: str = ""
     detail: str = ""
@@ -80,49 +76,28 @@ class OutOfTime(BaseException):
 
 @define
 class Campaign:
-    """The traces and verdicts of one version of the source. They are saved in `file`, if any."""
+    """The traces and verdicts of one search."""
 
     inputs: Sequence[str]
     seconds: float
     states: int
     jobs: int = 1
-    file: Path | None = None
-    version: str = ""
     traces: dict[str, Trace] = field(factory=dict)
     verdicts: dict[str, Verdict] = field(factory=dict)
     _changes: dict[str, Change] = field(factory=dict)
     _functions: dict[str, Any] = field(factory=dict)
 
-    def load(self, keep_traces: bool) -> None:
-        if self.file and self.file.exists():
-            saved = json.loads(self.file.read_text())
-            self.verdicts = {key: Verdict(**each) for key, each in saved["verdicts"].items()}
-            self.traces = {
-                name: Trace(**each)
-                for name, each in saved["traces"].items()
-                if keep_traces or each["version"] == self.version
-            }
-
-    def _save(self) -> None:
-        if self.file:
-            parts: dict[str, dict[str, Any]] = {"traces": self.traces, "verdicts": self.verdicts}
-            self.file.with_suffix(".new").write_text(json.dumps(parts, default=asdict))
-            self.file.with_suffix(".new").replace(self.file)
-
     def run(self, mutants: Sequence[Mutant], report: Callable[[str], None]) -> None:
-        """Give each mutant a final verdict. Inputs that it passed on this version are skipped."""
+        """Give each mutant a final verdict."""
         import_checkers()
         self._functions = find_function_objects({_path_of(mutant) for mutant in mutants})
         for mutant in mutants:
-            saved = self.verdicts.get(mutant.key)
-            if saved is None or saved.version != self.version:
-                saved = self.verdicts[mutant.key] = Verdict(self.version, module=mutant.module)
-            saved.outcome = ""
+            verdict = self.verdicts[mutant.key] = Verdict(module=mutant.module)
             try:
                 self._changes[mutant.key] = locate_change(ROOT / mutant.module, mutant.source)
             except SyntaxError as error:
-                saved.outcome = CRASHED
-                saved.detail = f"SyntaxError: {error}"
+                verdict.outcome = CRASHED
+                verdict.detail = f"SyntaxError: {error}"
         shuffled = sorted(self.inputs, key=lambda name: blake2b(name.encode()).digest())
         for number in range(ROUNDS):
             if live := self._list_live(mutants):
@@ -131,7 +106,6 @@ class Campaign:
                 self._try_mutants(live, (number + 1) / ROUNDS)
         for mutant in self._list_live(mutants):
             self._record_survival(mutant)
-        self._save()
 
     def _record_survival(self, mutant: Mutant) -> None:
         verdict = self.verdicts[mutant.key]
@@ -149,9 +123,6 @@ class Campaign:
     def _trace_inputs(
         self, names: Sequence[str], mutants: Sequence[Mutant], report: Callable[[str], None]
     ) -> None:
-        keys = {mutant.key for mutant in mutants}
-        names = [n for n in names if n not in self.traces or keys - self.traces[n].hits.keys()]
-
         def make_job(part: Sequence[str]) -> Job:
             return Job("", lambda send: self._trace_in_child(part, mutants, send), TRACE_CPU_S_MAX)
 
@@ -160,13 +131,10 @@ class Campaign:
             if done.end_reason or isinstance(done.messages[-1], dict):
                 raise RuntimeError(f"tracing failed: {done.end_reason or done.messages[-1]}")
             for name, *values in done.messages:
-                trace = Trace(self.version, *values)
-                if name in self.traces:
-                    trace.hits = self.traces[name].hits | trace.hits
+                trace = Trace(*values)
                 self.traces[name] = trace
                 if trace.outcome not in (PASSED, PARTIAL):
                     report(f"{name} is not used: it fails without a mutant ({trace.fingerprint})")
-        self._save()
 
     def _trace_in_child(
         self, names: Sequence[str], mutants: Sequence[Mutant], send: SendMessage
@@ -242,7 +210,6 @@ class Campaign:
 
         for done in run_jobs_in_forked_processes(make_jobs(), self.jobs):
             self._record_trial(done)
-            self._save()
 
     def _try_in_child(self, mutant: Mutant, plan: Sequence[str], send: SendMessage) -> None:
         def stop(*_: object) -> None:
@@ -297,20 +264,16 @@ class Campaign:
                 verdict.outcome = outcome
                 verdict.detail = detail
                 verdict.by = name.removesuffix(WHOLE)
-                del verdict.tried[name]  # so that another try repeats it
             elif trace and outcome == TIMED_OUT:
                 verdict.timed_out.append(name)
-            elif trace and trace.version == self.version and detail != trace.fingerprint:
+            elif trace and detail != trace.fingerprint:
                 verdict.changed.append(name)
 
 
 def make_mutant_of_edit(edit: Edit) -> Mutant:
     """Convert a hand-written edit of a single file."""
     (source,) = edit.make_sources().values()
-    line = (ROOT / edit.file).read_text().partition(edit.line)[0].count("\n") + 1
-    change = "  =>  ".join(" ".join(text.split()) for text in (edit.line, edit.without))
-    key = blake2b(f"{edit.file} {change} {edit.also}".encode(), digest_size=8).hexdigest()
-    return Mutant(edit.file, edit.name, line, change, source, key)
+    return Mutant(edit.file, "", source, edit.name)
 
 
 def _path_of(mutant: Mutant) -> str:

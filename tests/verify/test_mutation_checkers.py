@@ -1,4 +1,4 @@
-"""Mutation testing against the model checker and the swarm (tests/mutation/share.py)."""
+"""The search for a world or seed that kills a listed mutant (tests/mutation/checkers.py)."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ import builtins
 import json
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.mutation.differences import HITS, add_probes, locate_change
 from tests.mutation.inputs import ROOT
-from tests.mutation.share import format_share
 
 SOURCE = """
 LIMIT = 3
@@ -52,12 +50,6 @@ def test_probe_counts_differences_without_side_effects(
     assert (change.function, HITS.pop("key", [None])[0]) == ("clamp", differences)
 
 
-def test_share_counts_every_mutant_that_was_tried() -> None:
-    counts = Counter({"killed": 80, "survived": 5, "unreached": 4, "crashed": 8, "set aside": 3})
-    counts["not tried"] = 50
-    assert format_share(counts).endswith("80 of 100: 80.0% (95% confidence interval 71% to 87%)")
-
-
 CAMPAIGN = """
 import json
 from tests.mutation.checkers import Campaign
@@ -75,7 +67,7 @@ statements = {
     "same": "pass",
 }
 mutants = [
-    Mutant(file, "", 0, "", f"{source[:body]}    {statement}\\n{source[body:]}", key)
+    Mutant(file, "", f"{source[:body]}    {statement}\\n{source[body:]}", key)
     for key, statement in statements.items()
 ]
 campaign = Campaign(["world move"], seconds=5, states=200)

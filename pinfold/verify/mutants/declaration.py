@@ -32,7 +32,7 @@ class Mutant:
     case: str = ""
     """The ID of the bug case (tests/cases) whose test must detect the bug, or "" if none."""
     tests: tuple[str, ...] = ()
-    """Substrings of the IDs of tests that target the bug. Mutation testing runs those first."""
+    """Substrings of the IDs of tests that target the bug."""
     slow: bool = False
     """Whether the case's test starts processes, or detects the bug only through a timeout."""
 
