@@ -6,7 +6,8 @@
                                            '-----------------------------------------'
 
 Only the description decides that a group has arrived. So the call can be repeated, shares the
-transfers of other callers, and does not depend on the order of a directory's refusals.
+transfers of other callers, and does not depend on the order of a directory's refusals. For a copy
+on SSD, a lookup confirms that the disk can be read.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from pinfold.core import answers, commands
 from pinfold.core.client.call_lifecycle import extract_refusal
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import NO_COPY, CopyId, GroupId, Key, NodeName, Role
+from pinfold.core.ids import NO_COPY, CopyId, GroupId, Key, NodeName, Role, Tier
 from pinfold.loops.client.future import CallFailed, check_timeout
 
 GROUPS_MAX: Final = 32
@@ -135,8 +136,8 @@ class ChainTransfer:
             if arrived is not None:
                 # The first chunk may also be in a shorter run, such as a head.
                 covered = {chunks[0], *described.spec.chunks}
-                for chunk in covered.intersection(chunks):
-                    self._results[chunk] = Brought(chunk, arrived.copy, transfers > 0)
+                done = [chunk for chunk in chunks if chunk in covered]
+                yield from self._report_arrival(done, arrived, transfers > 0)
                 chunks = [chunk for chunk in chunks if chunk not in covered]
                 transfers = 0
             elif arriving := [copy for copy in copies if copy.role is Role.INCOMING]:
@@ -157,6 +158,26 @@ class ChainTransfer:
                 else:
                     self._fail(chunks, outcome)
                     return
+
+    def _report_arrival(
+        self, chunks: list[GroupId], copy: answers.CopyLine, transferred: bool
+    ) -> Steps:
+        # A description also lists the copies on a hung or failing disk, but a lookup does not.
+        if copy.tier is Tier.SSD:
+            located = yield calls.make_locate_request(
+                chunks[:1], prefix=False, touch=False, near=copy.node
+            )
+            if isinstance(located, CallFailed):
+                self._fail(chunks, located)
+                return
+            if not any(route.node == copy.node for route in located.routes):
+                detail = (
+                    f"the copy on the disk of {self._node} cannot be read: see `pinfold status`"
+                )
+                self._fail(chunks, _make_failure(Refusal("Unreadable", detail)))
+                return
+        for chunk in chunks:
+            self._results[chunk] = Brought(chunk, copy.copy, transferred)
 
     def _wait_out(self, chunks: list[GroupId], failure: CallFailed) -> Steps:
         refusal = failure.refusal
