@@ -93,6 +93,8 @@ _STATEMENTS: Final = {
     "CALL-7": "a success that is reported during a fault is true of the nodes' tiers",
     "CALL-8": "a read-only disk keeps its hits, and memory goes on caching",
     "CALL-9": "a node's work on a failed disk does not grow with the deletions that wait",
+    "CALL-10": "only the first calls wait for a fault that lasts",
+    "CALL-11": "what a call reports as stored, found or brought during a fault can be read",
     "LIN-1": "changes are linearizable per group",
 }
 _DIRECTORY_CHECKS: Final = (

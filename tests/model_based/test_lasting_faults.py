@@ -4,9 +4,12 @@ from itertools import count
 
 import pytest
 
+from pinfold import Tier
 from pinfold.core.errors import InvariantViolation
-from pinfold.verify.simulator.calls import routine
-from pinfold.verify.simulator.calls.full_cluster import MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.calls import outages, routine
+from pinfold.verify.simulator.calls.execution import use_asyncio
+from pinfold.verify.simulator.calls.full_cluster import DETECTION_MS, MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.calls.prompts import TENANT, make_content
 from pinfold.verify.simulator.config import Rng
 
 
@@ -72,3 +75,41 @@ def test_model_reports_a_disk_that_only_pretends_to_delete(monkeypatch, step, me
 
     with pytest.raises(InvariantViolation, match=message):
         run_steps([pretend, step], nodes=2)
+
+
+OUTAGES = [
+    *[outages.cut_link_to_node] * 4,
+    outages.cut_link_to_directory,
+    outages.crash_node_with_replicas,
+]
+
+
+@pytest.mark.parametrize(("nodes", "setup"), [(1, []), (2, [use_asyncio])])
+def test_only_the_first_calls_wait_for_an_outage(nodes, setup):
+    run_steps([*setup, *OUTAGES], nodes)
+
+
+def bring_to_hung_disk(operators, _rng, client):
+    """The document's owner has it only on a disk that hangs, and another node has a replica."""
+    cluster = operators.cluster
+    document = operators.make_document(TENANT)
+    chunks = [make_content(key, version=0) for key in document]
+    operators.call(client, "store_chain", document, chunks, node="n1", copies=2)
+    cluster.stop_node("n1")
+    cluster.start_node("n1")
+    cluster.advance(DETECTION_MS)
+    on_disk = operators.call(client, "bring_chain", document, "n1")
+    assert {each.copy for each in on_disk} <= cluster.list_only_on_disk("n1")
+    hang(operators)
+    key = operators.make_key(TENANT)
+    operators.call(client, "put_cache", key, make_content(key, version=0), node="n1", tier=Tier.SSD)
+    cluster.advance(DETECTION_MS)
+    for move in (False, True):
+        operators.bring_document(client, document, "n1", move=move)
+    results = operators.call(client, "bring_chain", document, "n1")
+    assert [each.refusal.reason for each in results] == ["Unreadable"] * len(document)
+    assert operators.load(client, document) == len(document)
+
+
+def test_chunk_on_a_hung_disk_is_not_reported_as_brought():
+    run_steps([bring_to_hung_disk, routine.look_up_documents], nodes=2)

@@ -38,7 +38,7 @@ CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
 }
 """For each verification tool, the files in which it checks invariants by their IDs."""
 
-ID: Final = re.compile(r"\b([A-Z]+)-?(\d)\b")
+ID: Final = re.compile(r"\b([A-Z]+)-?(\d+)\b")
 
 
 def find_invariant_ids(text: str) -> set[str]:

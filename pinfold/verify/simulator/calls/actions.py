@@ -14,6 +14,7 @@ from pinfold.verify.simulator.calls.execution import (
     Execution,
     draw_execution,
     draw_routine_script,
+    use_asyncio,
 )
 from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.run import BadLine, Step, name_error_kind, shrink_failure
@@ -39,8 +40,9 @@ def list_actions(execution: Execution) -> list[Step]:
 
 def make_execution(seed: int, actions: Sequence[Step]) -> Execution:
     on_full_nodes = [name for name, _ in actions if STEPS[name] in routine.WEIGHTS]
-    if 0 < len(on_full_nodes) < len(actions):
-        names = ", ".join(step.__name__ for step in routine.WEIGHTS)
+    suitable = [*routine.WEIGHTS, use_asyncio]
+    if on_full_nodes and any(STEPS[name] not in suitable for name, _ in actions):
+        names = ", ".join(step.__name__ for step in suitable)
         raise BadLine(f"{on_full_nodes[0]} needs full nodes, so all steps must be among {names}")
     return Execution(seed, [(STEPS[name], dice) for name, (dice,) in actions])
 
@@ -48,11 +50,16 @@ def make_execution(seed: int, actions: Sequence[Step]) -> Execution:
 def draw_profile_execution(seed: int, length: int) -> Execution:
     """Return a seed's execution in the profile `calls`.
 
-    One seed in four has full nodes. Of the others, two in three have streams.
+    One seed in four has full nodes. Of the others, two in three have streams. Two in five of
+    either kind use asyncio.
     """
     if seed % 4 == 3:
-        return Execution(seed, draw_routine_script(Rng(seed), length))
-    return draw_execution(seed, length, has_streams=seed % 3 > 0)
+        script = draw_routine_script(Rng(seed), length)
+    else:
+        script = draw_execution(seed, length, has_streams=seed % 3 > 0).script
+    if seed % 5 >= 3:
+        script = [(use_asyncio, 0), *script][:length]
+    return Execution(seed, script)
 
 
 def find_failure(execution: Execution) -> CallFailure | None:

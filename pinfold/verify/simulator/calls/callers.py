@@ -104,6 +104,8 @@ class Callers:
         """The keys to audit next."""
         self.preferences: set[tuple[str, Key, str]] = set()
         """Each client, key and `near` for which a route may be cached."""
+        self.adapt: Callable[[Connection], Connection] | None = None
+        """If set, `call` uses the stand-in that this returns for a connection."""
         self.auditor = cluster.connect("auditor")
         self.caches = {client: self.connect(client, rng) for client in CLIENTS}
 
@@ -132,7 +134,8 @@ class Callers:
     def call(self, client: str, method: str, *arguments: Any, **options: Any) -> Any:
         """Call a connection's method, and return its result or its `CallFailed`."""
         self.log.append(f"{client}.{method}({_format(arguments)[1:-1]}, **{_format(options)})")
-        function = getattr(self.caches[client], method)
+        cache = self.caches[client]
+        function = getattr(self.adapt(cache) if self.adapt else cache, method)
         timeout_ms = options.get("timeout_ms", 0)
         return self.run_timed(client, lambda: function(*arguments, **options), timeout_ms)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ from pinfold.core.client import rpc
 from pinfold.loops.client import windows
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls import routine
+from pinfold.verify.simulator.calls.awaited import route_through_asyncio
 from pinfold.verify.simulator.calls.callers import Callers
 from pinfold.verify.simulator.calls.cluster import VirtualCluster
 from pinfold.verify.simulator.calls.model import CallModel, Fault
@@ -38,6 +40,13 @@ def use_streams(callers: Callers, rng: Rng, *_: object) -> None:
     callers.cluster.use_streams(rng)
 
 
+def use_asyncio(callers: Callers, *_: object) -> None:
+    """Make the callers' further calls on `AsyncConnection`. This step suits full nodes too."""
+    assert isinstance(callers.cluster, VirtualCluster)
+    callers.log.append("clients use asyncio")
+    callers.adapt = partial(route_through_asyncio, callers.cluster)
+
+
 def hang_streams(callers: Callers, *_: object) -> None:
     assert isinstance(callers.cluster, VirtualCluster)
     callers.log.append(f"fault: streams hang, so {Fault.DELAY.value}")
@@ -46,7 +55,8 @@ def hang_streams(callers: Callers, *_: object) -> None:
 
 
 STEPS: Final[dict[str, AnyStep]] = {
-    step.__name__: step for step in (*WEIGHTS, use_streams, hang_streams, *routine.WEIGHTS)
+    step.__name__: step
+    for step in (*WEIGHTS, use_streams, use_asyncio, hang_streams, *routine.WEIGHTS)
 }
 """The steps of a virtual cluster, by their names in `--actions` and in scenario files."""
 

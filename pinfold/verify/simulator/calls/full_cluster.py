@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from attrs import define
@@ -22,7 +23,7 @@ from pinfold.core.node.invariants import check_node
 from pinfold.core.node.state import TierRoom
 from pinfold.embedded import EmbeddedConfig, Member
 from pinfold.loops.logs import LEVELS
-from pinfold.loops.node.health import DISK, find_storage_medium
+from pinfold.loops.node.health import DISK, HUNG_MS, find_storage_medium
 from pinfold.loops.node.loop import NodeLoop
 from pinfold.verify.reference import Stored
 from pinfold.verify.simulator.calls.cluster import VirtualCluster
@@ -34,6 +35,8 @@ from pinfold.verify.simulator.server_log import ServerLog
 from pinfold.verify.simulator.trace import Trace
 
 MEMORY_SLOTS: Final = 32
+DETECTION_MS: Final = HUNG_MS + 3_000
+"""Long enough to detect a hung disk, and for the pause between retries to reach its maximum."""
 
 
 class NodeStorage:
@@ -42,25 +45,31 @@ class NodeStorage:
     on_timing: Callable[[Transfer, int, int], None] | None = None
     urgency: Callable[[Transfer], tuple[int, bool]] | None = None
 
-    def __init__(self, memory: SimTier, disk: SimTier) -> None:
+    def __init__(self, memory: SimTier, disk: SimTier, on_new_fault: Callable[[], None]) -> None:
         self.memory = memory
         self.hanging: list[Transfer] = []
         self.completions: list[Completion] = []
         self.has_met_fault = False
         self.refused_deletions = 0
         self._disk = disk
+        self._on_new_fault = on_new_fault
         self._tiers = TierSet({Tier.DRAM: memory, Tier.SSD: disk}, {})
 
     def submit(self, work: Transfer) -> None:
         if self._disk.delayed and self._needs_disk(work):
-            self.has_met_fault = True
+            self._note_fault()
             self.hanging.append(work)
             return
         completion = self._tiers.run(work)
         if isinstance(completion, WorkFailed) and self._disk.is_read_only:
-            self.has_met_fault = True
+            self._note_fault()
             self.refused_deletions += isinstance(work, ReleaseInstance)
         self.completions.append(completion)
+
+    def _note_fault(self) -> None:
+        if not self.has_met_fault:
+            self._on_new_fault()
+        self.has_met_fault = True
 
     def _needs_disk(self, work: Transfer) -> bool:
         return not isinstance(work, ListStore) and find_storage_medium(work) == DISK
@@ -89,7 +98,25 @@ class FullCluster(VirtualCluster):
 
     def __init__(self, rng: Rng, trace: Trace | None = None) -> None:
         self.running: dict[str, RunningNode] = {}
+        self._changed_ms = 0
+        self._is_hiding_a_fault = False
         super().__init__(rng, trace)
+
+    def note_change(self) -> None:
+        """Record that a fault has begun or ended, which the cluster needs time to detect."""
+        self._changed_ms = self.now
+
+    def knows_its_faults(self) -> bool:
+        """Return whether each fault that has had an effect has lasted long enough to be known."""
+        return not self._is_hiding_a_fault and self.now >= self._changed_ms + DETECTION_MS
+
+    @contextmanager
+    def hiding_a_fault(self) -> Iterator[None]:
+        """Span a fault that the servers never detect, such as a client's broken link."""
+        self._is_hiding_a_fault = True
+        yield
+        self._is_hiding_a_fault = False
+        self.note_change()
 
     def _draw_config(self, rng: Rng) -> EmbeddedConfig:
         directory = DirectoryConfig(eviction="lru", housekeeping_items=rng.pick((2, 64)))
@@ -103,11 +130,12 @@ class FullCluster(VirtualCluster):
         )
 
     def start_node(self, name: str) -> None:
+        self.note_change()
         disk = self.disks.setdefault(name, SimTier(self.counts, {}, durable=True))
         is_hung = disk.delayed
         disk.crash()
         disk.delayed = is_hung
-        storage = NodeStorage(SimTier(self.counts, {}), disk)
+        storage = NodeStorage(SimTier(self.counts, {}), disk, self.note_change)
         rooms = [TierRoom(tier, slots, slab=tier is Tier.DRAM) for tier, slots in self.config.tiers]
         config = evolve(self.node_config(name), tiers=tuple(rooms), inventory_part=16)
         self.boots[name] = self.boots.get(name, 0) + 1
@@ -127,6 +155,7 @@ class FullCluster(VirtualCluster):
         process.run_iteration(process.loop.start)
 
     def crash_node(self, name: str) -> None:
+        self.note_change()
         self.wire.remove(self.running.pop(name).process.address)
 
     def stop_node(self, name: str) -> None:
@@ -136,6 +165,7 @@ class FullCluster(VirtualCluster):
             self.advance(100)
 
     def repair_disk(self, name: str) -> None:
+        self.note_change()
         self.disks[name].is_read_only = False
         self.disks[name].resume()
         if name in self.running:

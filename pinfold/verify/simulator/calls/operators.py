@@ -8,16 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 from pinfold.client.connection import Connection
 from pinfold.core.effects import ReleaseInstance
 from pinfold.core.ids import FREEING, CopyId, GroupId, Key, Layout, group_id
 from pinfold.loops.client.future import CallFailed
-from pinfold.loops.node.health import HUNG_MS
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
-from pinfold.verify.simulator.calls.full_cluster import MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.calls.full_cluster import DETECTION_MS, MEMORY_SLOTS, FullCluster
 from pinfold.verify.simulator.calls.model import Fault
 from pinfold.verify.simulator.calls.prompts import TENANT, format_key, make_content
 from pinfold.verify.simulator.config import Rng
@@ -27,8 +26,8 @@ LIMITED_TENANT: Final = "limited"
 TENANTS: Final = (TENANT, LIMITED_TENANT)
 DOCUMENT_CHUNKS: Final = 3
 PROMPT_CHUNKS: Final = DOCUMENT_CHUNKS + 1
-DETECTION_MS: Final = HUNG_MS + 3_000
-"""Long enough to detect a hung disk, and for the pause between retries to reach its maximum."""
+BACKOFFS_MS: Final = 500
+"""Enough for the pauses between a call's refused attempts, but not to await a silent server."""
 RETRY_PAUSE_MS: Final = 10_000
 DELETIONS_MAX: Final = 3
 """Replaces the node's limits on running and on retried deletions, so that a small disk has more."""
@@ -45,12 +44,59 @@ class Operators(Callers):
         self.run = rng.pick((1, 1, DOCUMENT_CHUNKS))
         self.documents: list[list[Key]] = []
         self.keys: list[Key] = []
+        self.brought: list[tuple[list[Key], str]] = []
+        """Each document that was brought to a node, with that node."""
         self.draining: set[str] = set()
         self.purges: dict[str, list[Key]] = {}
         """The keys of each purge that has not been reported as complete."""
 
     def connect(self, client: str, rng: Rng) -> Connection:
         return self.cluster.connect(client)
+
+    def call(self, client: str, method: str, *arguments: Any, **options: Any) -> Any:
+        """CALL-10: no call waits for a fault that the cluster has had time to detect."""
+        started = self.cluster.now
+        knew_faults = self.cluster.knows_its_faults()
+        result = super().call(client, method, *arguments, **options)
+        # The call itself may be the first to meet a failed disk.
+        if knew_faults and self.cluster.knows_its_faults():
+            self._check_wait(started, self._find_allowed_wait_ms(client, method, arguments))
+        return result
+
+    def _find_allowed_wait_ms(self, client: str, method: str, arguments: Sequence[Any]) -> int:
+        config = self.caches[client].config
+        if method == "store_chain":
+            prompt, _ = arguments
+            if prompt[0].tenant == LIMITED_TENANT or not self.list_nodes_in_service():
+                return config.timeout_ms  # it waits for space
+        elif method == "put_cache":  # which asks for a disk, to show that this has failed
+            return config.timeout_ms
+        elif method == "load_prefix" and len(self.cluster.running) < len(self.cluster.config.nodes):
+            # A cached route may lead to a stopped node, and wait for its breaker's trial request.
+            return BACKOFFS_MS + config.breaker.probe_ms
+        return BACKOFFS_MS
+
+    @contextmanager
+    def ending_within(self, allowed_ms: int) -> Iterator[None]:
+        started = self.cluster.now
+        yield
+        self._check_wait(started, allowed_ms)
+
+    def _check_wait(self, started: int, allowed_ms: int) -> None:
+        took_ms = self.cluster.now - started
+        require(took_ms <= allowed_ms, "CALL-10", f"a caller waits {took_ms} of {allowed_ms} ms")
+
+    def close_breakers(self) -> None:
+        """Make the trial request to each node that is back, for which other requests would wait."""
+        for cache in (*self.caches.values(), self.auditor):
+            for node in self.cluster.running.values():
+                cache.stat(node.process.address)
+
+    def list_nodes_in_service(self) -> set[str]:
+        return self.cluster.running.keys() - self.draining
+
+    def list_nodes_with(self, key: Key) -> set[str]:
+        return {node for node in self.cluster.running if group_id(key) in self._list_chunks([node])}
 
     def make_key(self, tenant: str) -> Key:
         self.keys.append(Key(tenant, "small", "1", Layout(), f"k{len(self.keys)}", 1))
@@ -69,6 +115,7 @@ class Operators(Callers):
         for key, result in zip(prompt[hits:], results, strict=True):
             if not isinstance(result, CallFailed) and key.tenant != LIMITED_TENANT:
                 self.check_is_stored(key, self.cluster.config.nodes)
+                self.check_is_readable(key)
         return prompt
 
     def load(self, client: str, prompt: list[Key]) -> int:
@@ -79,6 +126,14 @@ class Operators(Callers):
             require(is_right, "CALL-1", f"{format_key(key)} is read with wrong bytes")
         return len(loaded)
 
+    def bring_document(self, client: str, document: list[Key], node: str, *, move: bool) -> None:
+        self.brought.append((document, node))
+        results = self.call(client, "bring_chain", document, node, move=move)
+        for key, result in zip(document, results, strict=True):
+            if not isinstance(result, CallFailed):
+                self.check_is_stored(key, [node])
+                self.check_is_readable(key, node)
+
     def _list_chunks(self, nodes: Sequence[str]) -> set[GroupId]:
         stored = [each for node in nodes for each in self.cluster.list_stored(node)]
         return {chunk for each in stored for chunk in each.spec.chunks}
@@ -87,6 +142,27 @@ class Operators(Callers):
         """CALL-7: after a successful put or transfer, a tier has the key."""
         is_stored = group_id(key) in self._list_chunks(nodes)
         require(is_stored, "CALL-7", f"{format_key(key)} is reported on {nodes}, but is not there")
+
+    def check_is_readable(self, key: Key, node: str = "") -> None:
+        """CALL-11: another client can read what a call has just reported, from `node` if given."""
+        if not self.cluster.knows_its_faults():
+            return
+        problem = self._find_read_problem(key, node)
+        # The read itself may be the first to meet a hung disk.
+        if self.cluster.knows_its_faults():
+            require(not problem, "CALL-11", f"{format_key(key)} is reported, but {problem}")
+
+    def _find_read_problem(self, key: Key, node: str) -> str:
+        """Return why the auditor cannot read a key, or "" if it can."""
+        routes = self.auditor.locate([key], touch=False, near=node).routes
+        if not routes or node not in ("", routes[0].node):
+            return f"has no route to {node or 'any node'}"
+        try:
+            got = self.auditor.read(routes[0])
+        except CallFailed as failure:
+            return f"cannot be read: {failure}"
+        is_right = tuple(map(bytes, got.data)) == make_content(key, version=0)
+        return "" if is_right else "has wrong bytes"
 
     def check_finished_purges(self) -> None:
         """CALL-7: once a purge is complete, no tier has its keys, even on a stopped node."""
@@ -129,14 +205,14 @@ class Operators(Callers):
 
     def check_new_prompts_hit(self, client: str) -> None:
         """CALL-8: while any node is in service, new prompts that fill half a memory all hit."""
-        in_service = self.cluster.running.keys() - self.draining
-        is_promised = bool(in_service) and not any(map(self._has_hidden_fault, in_service))
+        in_service = self.list_nodes_in_service()
+        is_promised = bool(in_service) and not any(map(self.has_hidden_fault, in_service))
         count = MEMORY_SLOTS // 2 // PROMPT_CHUNKS
         prompts = [self.ask_question(client, self.make_document(TENANT)) for _ in range(count)]
         hits = sum(self.load(client, prompt) == PROMPT_CHUNKS for prompt in prompts)
         require(hits == count or not is_promised, "CALL-8", f"{hits} of {count} new prompts hit")
 
-    def _has_hidden_fault(self, name: str) -> bool:
+    def has_hidden_fault(self, name: str) -> bool:
         """Return whether a node's disk has failed, but no I/O has shown that yet."""
         disk = self.cluster.disks[name]
         has_failed = disk.is_read_only or disk.delayed

@@ -12,11 +12,11 @@ from pinfold.core.node import freeing
 from pinfold.embedded import DIRECTORY
 from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
+from pinfold.verify.simulator.calls import outages
 from pinfold.verify.simulator.calls.callers import CLIENTS
-from pinfold.verify.simulator.calls.full_cluster import MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.calls.full_cluster import DETECTION_MS, MEMORY_SLOTS, FullCluster
 from pinfold.verify.simulator.calls.operators import (
     DELETIONS_MAX,
-    DETECTION_MS,
     LIMITED_TENANT,
     PROMPT_CHUNKS,
     TENANTS,
@@ -28,6 +28,7 @@ from pinfold.verify.simulator.trace import Trace
 
 RoutineStep = Callable[[Operators, Rng, str], None]
 PROMPTS_IN_MEMORY: Final = MEMORY_SLOTS // PROMPT_CHUNKS
+SAMPLED_DOCUMENTS: Final = 4
 READS_TO_PROMOTE: Final = 2
 """The first read from a disk only makes space in a full memory."""
 
@@ -124,6 +125,7 @@ def _cut_off_nodes(cluster: FullCluster) -> None:
 
 
 def _serve_while_nodes_rejoin(operators: Operators, client: str) -> None:
+    operators.cluster.note_change()
     operators.ask_question(client, operators.make_document(TENANT))
     operators.cluster.advance(DETECTION_MS)
     operators.check_new_prompts_hit(client)
@@ -169,10 +171,22 @@ def move_document(operators: Operators, rng: Rng, client: str) -> None:
     if documents := [each for each in operators.documents if each[0].tenant == TENANT]:
         document = rng.pick(documents[-3 * PROMPTS_IN_MEMORY :])
         node = rng.pick(operators.cluster.config.nodes)
-        results = operators.call(client, "bring_chain", document, node, move=rng.flip_coin())
-        for key, result in zip(document, results, strict=True):
-            if not isinstance(result, CallFailed):
-                operators.check_is_stored(key, [node])
+        operators.bring_document(client, document, node, move=rng.flip_coin())
+
+
+def bring_documents_again(operators: Operators, rng: Rng, client: str) -> None:
+    """Repeat the latest transfers, whose nodes may have failed since."""
+    for document, node in operators.brought[-SAMPLED_DOCUMENTS:]:
+        operators.bring_document(client, document, node, move=False)
+
+
+def look_up_documents(operators: Operators, rng: Rng, client: str) -> None:
+    """CALL-11: a lookup reports only keys that can be read."""
+    if documents := [each for each in operators.documents if each[0].tenant == TENANT]:
+        for _ in range(SAMPLED_DOCUMENTS):
+            document = rng.pick(documents)
+            for key in document[: operators.call(client, "find_prefix", document)]:
+                operators.check_is_readable(key)
 
 
 WEIGHTS: Final[dict[RoutineStep, int]] = {
@@ -190,6 +204,11 @@ WEIGHTS: Final[dict[RoutineStep, int]] = {
     start_drain: 2,
     end_drain: 2,
     move_document: 2,
+    bring_documents_again: 1,
+    look_up_documents: 2,
+    outages.cut_link_to_node: 2,
+    outages.cut_link_to_directory: 1,
+    outages.crash_node_with_replicas: 1,
 }
 
 
@@ -198,6 +217,7 @@ def run_routine_step(operators: Operators, step: RoutineStep, dice: int) -> None
     rng = Rng(dice)
     step(operators, rng, rng.pick(CLIENTS))
     operators.cluster.advance(DETECTION_MS)
+    operators.close_breakers()
     operators.check_finished_purges()
     operators.cluster.check()
 
@@ -220,4 +240,6 @@ def start_operators(seed: int, trace: Trace | None = None) -> Iterator[Operators
         for step in (end_drain, repair_disks, start_nodes, ask_new_documents):
             run_routine_step(operators, step, seed)
         operators.check_nothing_is_left_over()
+        # This step needs two healthy nodes, which few scripts have when they draw it.
+        outages.crash_node_with_replicas(operators, rng, client)
         operators.close()

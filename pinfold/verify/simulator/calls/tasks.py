@@ -2,58 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import closing
-from itertools import count
 from typing import Any
 
 from pinfold.client.aio import AsyncConnection
 from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls import puts
+from pinfold.verify.simulator.calls.awaited import ClusterEventLoop, make_async_twin
 from pinfold.verify.simulator.calls.callers import CLIENTS, Callers
-from pinfold.verify.simulator.calls.cluster import CALL_MS_MAX, VirtualCluster
+from pinfold.verify.simulator.calls.cluster import VirtualCluster
 from pinfold.verify.simulator.calls.model import Fault, Put, get_reason
 from pinfold.verify.simulator.calls.prompts import draw_key, list_sizes
 from pinfold.verify.simulator.config import Rng
-
-
-class _ClusterEventLoop(asyncio.SelectorEventLoop):
-    """An event loop without threads, whose turns alternate with the cluster's events."""
-
-    _ready: Any
-
-    def __init__(self, cluster: VirtualCluster) -> None:
-        super().__init__()
-        self._cluster = cluster
-
-    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        future = self.create_future()
-        try:
-            with self._cluster.blocking_calls(True):
-                future.set_result(func(*args))
-        except CallFailed as failure:
-            future.set_exception(failure)
-        return future
-
-    def run_task(self, coroutine: Coroutine[Any, Any, Any], cancel_turn: int) -> Any:
-        """Return a task's result, its `CallFailed`, or None if it was cancelled."""
-        task = self.create_task(coroutine)
-        limit_ms = self._cluster.now + CALL_MS_MAX
-        for turn in count():
-            if turn == cancel_turn:
-                task.cancel()
-            with self._cluster.blocking_calls(False):
-                self.call_soon(self.stop)
-                self.run_forever()
-            if task.done():
-                break
-            self._cluster.run_next_event(limit_ms, may_wait=not self._ready)
-        try:
-            return None if task.cancelled() else task.result()
-        except CallFailed as failure:
-            return failure
 
 
 async def _stream(cache: AsyncConnection, put: Put) -> Any:
@@ -71,10 +33,9 @@ def _run_write(
     callers: Callers, write: Callable[[AsyncConnection, Put], Any], put: Put, cancel_turn: int
 ) -> None:
     assert isinstance(callers.cluster, VirtualCluster)
-    cache = AsyncConnection(callers.caches[put.client]._loop)
-    cache._finalizer.detach()  # the blocking connection owns the loop
+    cache = make_async_twin(callers.caches[put.client])
     callers.log.append(f"{put.client}: task {write.__name__}, cancelled in turn {cancel_turn}")
-    with closing(_ClusterEventLoop(callers.cluster)) as loop:
+    with closing(ClusterEventLoop(callers.cluster)) as loop:
         put.result = loop.run_task(write(cache, put), cancel_turn)
     callers.check_standstill(put.result, 0)
 
