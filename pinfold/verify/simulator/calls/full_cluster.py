@@ -178,6 +178,13 @@ class FullCluster(VirtualCluster):
             stored += self.running[name].storage.memory.list_stored()
         return [each for each in stored if not each.is_freed]
 
+    def list_freed(self, name: str) -> set[CopyId]:
+        """Return the copies whose bytes a node has had, and has in no tier any more."""
+        freed = set(self.disks[name].freed)
+        if name in self.running:
+            freed.update(self.running[name].storage.memory.freed)
+        return freed.difference(each.copy for each in self.list_stored(name))
+
     def list_only_on_disk(self, name: str) -> set[CopyId]:
         in_memory = self.running[name].storage.memory.copies()
         return set(self.disks[name].copies()).difference(in_memory)

@@ -128,9 +128,12 @@ class Operators(Callers):
 
     def bring_document(self, client: str, document: list[Key], node: str, *, move: bool) -> None:
         self.brought.append((document, node))
+        freed_before = self.cluster.list_freed(node)
         results = self.call(client, "bring_chain", document, node, move=move)
+        # The call takes no hold, so a full node may evict one chunk for the next.
+        evicted = self.cluster.list_freed(node) - freed_before
         for key, result in zip(document, results, strict=True):
-            if not isinstance(result, CallFailed):
+            if not isinstance(result, CallFailed) and result.copy not in evicted:
                 self.check_is_stored(key, [node])
                 self.check_is_readable(key, node)
 
