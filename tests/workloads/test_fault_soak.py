@@ -70,7 +70,7 @@ def test_soak_parses_and_validates_fault_kinds(capsys):
 @pytest.mark.nightly
 @pytest.mark.processes
 def test_soak_passes_with_a_hung_store(monkeypatch):
-    monkeypatch.setattr(fault_soak, "ATTEMPTS_MAX", 1)
+    monkeypatch.setattr(fault_soak, "REPEATS_MAX", 0)
     report = FaultSoak(WorkloadOptions("soak", minutes=0.1), print, ["hung-store"]).run()
     # Ignore latency problems: timing is reliable only on an idle host.
     assert [problem for problem in report.problems if "latency rose" not in problem] == []
@@ -99,31 +99,33 @@ def test_soak_repeats_a_slow_fault_only_if_the_host_was_slow(monkeypatch):
     stalled = []
     # Each row alternates between the calls without a fault and those with it.
     rounds = [
-        # With steal time. Failed calls count although it is repeated, as does the last attempt.
+        # With steal time. Failed calls count although it is repeated, as does the repeat.
         [quiet, calls(300, 90) + calls(300, 10, failed=True), quiet, calls(400), quiet],
         [quiet, calls(500), calls(240)],  # the host cannot explain that much
         [quiet, calls(200)],  # within the bound, despite steal time
         [calls(170), calls(270), quiet, calls(110)],  # the host was slow before the fault
         [quiet, calls(280), stalled, calls(120)],
         [quiet, calls(600), calls(600), calls(610), calls(600)],  # the fault does lasting harm
+        [calls(170), calls(290), quiet],  # the host was slow, but no repeat is left
     ]
     measurements = chain.from_iterable(rounds)
-    shares = iter([0.4, 0.4, 0.1, 0.4])
+    shares = iter([0.4, 0, 0.1, 0.4])
     monkeypatch.setattr(OpenLoopLoad, "run", lambda *_, **__: next(measurements))
     monkeypatch.setattr(fault_soak, "measure_stolen_share", lambda _: next(shares, 0))
     monkeypatch.setattr(fault_soak, "find_cipher", lambda: None)  # these calls use no stream
-    monkeypatch.setattr(fault_soak, "ATTEMPTS_MAX", 2)
+    monkeypatch.setattr(fault_soak, "REPEATS_MAX", 4)
 
     options = WorkloadOptions("soak", minutes=0.01)
     report = FaultSoak(options, print, ["bandwidth"] * len(rounds)).run()
 
-    first, repeated, unexplained, *_, lasting = (fault.name for fault in report.faults)
+    first, repeated, unexplained, *_, lasting, late = (fault.name for fault in report.faults)
     assert repeated == first
     assert report.problems == [
         f"{first}: only 90 of 100 calls to healthy parts succeeded",
         f"{first}: median get latency rose 4.0 times",
         f"{unexplained}: median get latency rose 5.0 times",
         f"{lasting}: median get latency rose 6.1 times",
+        f"{late}: median get latency rose 2.9 times",
     ]
     slowdowns = [line["slowdown"]["get"] for line in report.service]
-    assert slowdowns == [3, 4, 5, 2, 2.7, 1.1, 2.8, 1.2, 6, 6.1]
+    assert slowdowns == [3, 4, 5, 2, 2.7, 1.1, 2.8, 1.2, 6, 6.1, 2.9]

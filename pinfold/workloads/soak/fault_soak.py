@@ -11,7 +11,7 @@ fault is measured for 8 seconds, and requires:
   a node preference.
 - Latency: The median of those reads, and that of those puts, is at most twice the fault-free
   median. This needs a quiet host, so a fault is repeated if steal time can explain the miss, or if
-  the fault-free calls just before or after it were slow too.
+  the fault-free calls just before or after it were slow too. A run has at most seven repeats.
 - Diagnosis: `pinfold status` names the faulty component (not required for `bandwidth`), and its
   symptoms end after the fault.
 - Holds: A pin is lost only with the DRAM of a killed node, or with a session that was cut off for
@@ -70,8 +70,10 @@ WARM_UP_S = 1
 BASELINE_S = 4
 MEASURED_S = 8
 STOLEN_SHARE_MAX: Final = 0.1
-ATTEMPTS_MAX: Final = 8
-"""Enough to outlast a host that is slow for a few minutes. The last attempt always counts."""
+REPEATS_MAX: Final = 7
+"""For the whole run: enough to outlast a host that is slow for a few minutes, but not to hide a
+slowdown that recurs.
+"""
 LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 BUCKET_CONNECTIONS_IDLE_MAX: Final = 8
 """By default, a node keeps every connection of a burst to the bucket open for 90 seconds. That
@@ -216,6 +218,7 @@ class FaultSoak(SoakRun):
         )
         self._random = random.Random(options.seed)
         self._baseline: list[ScoredCall] = []
+        self._repeats = 0
 
     def _prepare_cluster(self) -> ClusterOptions:
         options = evolve(
@@ -308,7 +311,7 @@ class FaultSoak(SoakRun):
     ) -> None:
         """Inject a fault until its latency has a verdict. `before` is the latest baseline."""
         nodes = self._random.sample(NODES, 2)
-        for number in range(1, ATTEMPTS_MAX + 1):
+        while True:
             attempt = self._check_fault(cluster, load, kind, scenario, nodes)
             if not attempt.service.is_slow:
                 return
@@ -318,11 +321,14 @@ class FaultSoak(SoakRun):
             self._last_progress_at = monotonic()
             self._check_for_crash_or_stall(cluster)
             cause = attempt.find_other_cause(before, after)
-            if not cause or number == ATTEMPTS_MAX:
+            if not cause or self._repeats == REPEATS_MAX:
+                if cause:
+                    self._log(f"{attempt.name}: no repeat is left, although {cause}")
                 for problem in attempt.service.list_slowdowns():
                     self._record_violation(f"{attempt.name}: {problem}")
                 return
             self._log(f"{attempt.name}: repeating it, because {cause}")
+            self._repeats += 1
             before = after
 
     def _check_fault(
