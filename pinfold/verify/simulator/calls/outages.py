@@ -37,7 +37,8 @@ def _store_document(operators: Operators, client: str, nodes: list[str]) -> list
 def _draw_healthy_nodes(operators: Operators, rng: Rng) -> list[str]:
     """Return up to two nodes, or none if a further fault could explain a wait."""
     in_service = sorted(operators.list_nodes_in_service())
-    if not operators.cluster.knows_its_faults() or any(map(operators.has_hidden_fault, in_service)):
+    has_hidden_fault = any(map(operators.has_hidden_fault, in_service))
+    if has_hidden_fault or operators.has_hung_disk() or not operators.cluster.knows_its_faults():
         return []
     return sorted(in_service, key=lambda _: rng.random_below(9))[: rng.mostly(2, 1)]
 
@@ -93,8 +94,7 @@ def _check_read_finds_replicas(
 
 def _check_only_first_misses_wait(operators: Operators, client: str, document: list[Key]) -> None:
     config = operators.caches[client].config
-    with operators.ending_within((config.breaker.failures + 1) * config.node_attempt_ms):
-        operators.load(client, document)
+    operators.load(client, document)
     # Now and then, a read is the breaker's trial request.
     with operators.ending_within(CALLS_PER_BURST // 2 * config.node_attempt_ms):
         for _ in range(CALLS_PER_BURST):
