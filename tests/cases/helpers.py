@@ -71,10 +71,6 @@ def count_free_orders(world: DirectoryHarness, copy: CopyId) -> int:
     return world.sent_orders(orders.Free).count(orders.Free(copy))
 
 
-def list_report_items_of_type(world: NodeHarness, kind: type) -> list[Any]:
-    return [fact for fact in world.items_reported_to_directory() if isinstance(fact, kind)]
-
-
 def count_freed_reports(world: NodeHarness, copy: CopyId) -> int:
     """Return how often the node has reported the copy as freed."""
     return world.items_reported_to_directory().count(reports.Freed(copy))
