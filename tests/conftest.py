@@ -136,6 +136,14 @@ def pytest_terminal_summary(terminalreporter, config):
         )
 
 
+@pytest.fixture(params=["blocking", "asyncio"])
+def connection_type(request: pytest.FixtureRequest) -> type:
+    """Run a test on `Connection` and on `AsyncConnection`, both behind the blocking interface."""
+    from tests.support.awaiting import AsyncioType, BlockingType
+
+    return AsyncioType if request.param == "asyncio" else BlockingType
+
+
 @pytest.fixture(name="record")
 def should_rewrite_transcripts_fixture(request: pytest.FixtureRequest) -> bool:
     """Whether `--record` is set, which rewrites transcripts instead of comparing them."""

@@ -80,9 +80,12 @@ def test_unknown_advice_policy_lists_the_choices() -> None:
 
 
 @pytest.mark.processes
-def test_connection_advice_uses_group_locations() -> None:
+def test_connection_advice_uses_group_locations(connection_type) -> None:
     keys = [Key("t", "m", "r", pinfold.Layout(), str(number), 1) for number in range(3)]
-    with make_small_cluster("n1", "n2") as cluster, pinfold.connect(cluster.endpoint) as cache:
+    with (
+        make_small_cluster("n1", "n2") as cluster,
+        connection_type.connect(cluster.endpoint) as cache,
+    ):
         for key in keys[:2]:
             cache.put_cache(key, [b"x"], node="n2")
         first, second = cache.advise(keys, [Worker("a", "n1"), Worker("b", "n2")], costs=COSTS)

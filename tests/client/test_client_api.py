@@ -25,6 +25,7 @@ from pinfold.core.client.state import Degradation
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
 from pinfold.transport.base import IdentityTaken, MisuseError
+from tests.support.awaiting import BLOCKING_ONLY
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
 from tests.support.measuring import list_running_threads
@@ -39,15 +40,15 @@ MISSING = GroupId(b"no such group...")
 class ConnectionHarness:
     """A connection to a fake cluster, through an in-memory transport."""
 
-    def __init__(self, **config: Any) -> None:
+    def __init__(self, connect=connect, **config: Any) -> None:
         self.cluster = FakeCluster()
         self.wire = QueueWire(self.cluster)
         self.cache = connect("tcp://nowhere:1", make_wire=lambda identity: self.wire, **config)
 
 
 @pytest.fixture(name="harness")
-def connection_harness_fixture() -> Iterator[ConnectionHarness]:
-    created = ConnectionHarness()
+def connection_harness_fixture(connection_type) -> Iterator[ConnectionHarness]:
+    created = ConnectionHarness(connection_type.connect)
     yield created
     created.cache.close()
 
@@ -102,6 +103,7 @@ def test_call_failed_carries_reason_and_exit_code(harness: ConnectionHarness) ->
     )
 
 
+@BLOCKING_ONLY
 def test_interrupt_during_verification_releases_the_pin(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +118,7 @@ def test_interrupt_during_verification_releases_the_pin(
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
+@BLOCKING_ONLY
 def test_interrupt_during_submission_releases_the_pin(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch, is_blocking: bool
 ) -> None:
@@ -139,8 +142,8 @@ def test_interrupt_during_submission_releases_the_pin(
     wait_until(lambda: not harness.cluster.holds)
 
 
-def test_failed_call_suggests_the_configured_fallback_action() -> None:
-    harness = ConnectionHarness(degradation="recompute")
+def test_failed_call_suggests_the_configured_fallback_action(connection_type) -> None:
+    harness = ConnectionHarness(connection_type.connect, degradation="recompute")
     assert harness.cache.config.degradation is Degradation.RECOMPUTE
     with pytest.raises(CallFailed) as caught:
         harness.cache.get_cache(MISSING)
@@ -193,6 +196,7 @@ def test_call_to_a_silent_cluster_fails_at_its_deadline(harness: ConnectionHarne
     assert 0.15 < stopwatch.elapsed_s < harness.cache.config.timeout_ms / 1_000
 
 
+@BLOCKING_ONLY
 def test_stalled_client_thread_raises_in_the_caller(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -304,8 +308,8 @@ def test_client_paused_past_its_deadline_gets_a_refusal() -> None:
         assert engine.stdout.readline() in ("DeadlineReached\n", "Unreachable\n")
 
 
-def test_close_ends_the_session_and_releases_holds() -> None:
-    harness = ConnectionHarness()
+def test_close_ends_the_session_and_releases_holds(connection_type) -> None:
+    harness = ConnectionHarness(connection_type.connect)
     harness.cache.put_cache(KEY, BLOCKS, keep_pin=True)
     assert harness.cluster.holds
     harness.cache.close()
@@ -317,16 +321,18 @@ def test_close_ends_the_session_and_releases_holds() -> None:
         harness.cache.status()
 
 
-def test_closing_an_unused_connection_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_an_unused_connection_is_fast(
+    connection_type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The close does not wait for the client thread's poll to time out."""
     monkeypatch.setattr("pinfold.loops.client.loop.POLL_MS_MAX", 60_000)
-    harness = ConnectionHarness()
+    harness = ConnectionHarness(connection_type.connect)
     with assert_is_prompt():
         harness.cache.close(timeout_ms=60_000)
 
 
-def test_close_keeps_named_session_and_sends_pending_unpins() -> None:
-    harness = ConnectionHarness(session_name="engine")
+def test_close_keeps_named_session_and_sends_pending_unpins(connection_type) -> None:
+    harness = ConnectionHarness(connection_type.connect, session_name="engine")
     kept = harness.cache.put_cache(KEY, BLOCKS, keep_pin=True).hold
     harness.cache.get_cache(KEY)  # its pin is released in the background
     harness.cache.close()
@@ -334,9 +340,11 @@ def test_close_keeps_named_session_and_sends_pending_unpins() -> None:
     assert len(harness.cluster.sessions) == 1
 
 
-def test_close_fails_pending_calls_without_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_fails_pending_calls_without_hanging(
+    connection_type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pinfold.client.loop.GRACE_MS", 60_000)
-    harness = ConnectionHarness()
+    harness = ConnectionHarness(connection_type.connect)
     harness.cache.put_cache(KEY, BLOCKS)
     harness.wire.silent = True
     future = harness.cache._loop.submit(Ask(commands.Status(Peer(""), "")), 60_000)
@@ -363,22 +371,27 @@ def test_garbage_collected_connection_stops_its_thread() -> None:
     wait_until(lambda: wire.closed and list_client_threads() <= before)
 
 
-def test_descriptor_exhaustion_suggests_ulimit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_suggests_ulimit(
+    connection_type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def raise_emfile(*_: Any) -> int:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     monkeypatch.setattr(os, "eventfd", raise_emfile)
     with pytest.raises(WorldError, match="ulimit -n"):
-        connect("tcp://127.0.0.1:1")
+        connection_type.connect("tcp://127.0.0.1:1")
 
 
-def test_missing_epoll_error_mentions_gevent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_epoll_error_mentions_gevent(
+    connection_type, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(select, "epoll")
     with pytest.raises(WorldError, match="gevent"):
-        connect("tcp://127.0.0.1:1")
+        connection_type.connect("tcp://127.0.0.1:1")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@BLOCKING_ONLY
 def test_forked_child_can_close_but_not_use_a_connection(harness: ConnectionHarness) -> None:
     harness.cache.put_cache(KEY, BLOCKS)
     child = os.fork()
@@ -396,11 +409,11 @@ def test_forked_child_can_close_but_not_use_a_connection(harness: ConnectionHarn
 
 
 @pytest.mark.own_process
-def test_transport_creation_error_is_raised_by_connect() -> None:
+def test_transport_creation_error_is_raised_by_connect(connection_type) -> None:
     def fail_to_make_wire(identity: str) -> Any:
         raise WorldError(f"no wire for {identity[:7]}")
 
     before = list_client_threads()
     with pytest.raises(WorldError, match="no wire for client/"):
-        connect("tcp://nowhere:1", make_wire=fail_to_make_wire)
+        connection_type.connect("tcp://nowhere:1", make_wire=fail_to_make_wire)
     assert list_client_threads() <= before

@@ -1,7 +1,5 @@
 """The chain calls (`store_chain`, `find_prefix`, `load_prefix`), as an engine uses them."""
 
-import asyncio
-
 import pytest
 
 import pinfold
@@ -25,9 +23,9 @@ def cluster_endpoint():
         yield cluster.endpoint
 
 
-def test_prefix_lookup_and_load_stop_at_the_first_gap():
+def test_prefix_lookup_and_load_stop_at_the_first_gap(connection_type):
     keys = make_chain("local")
-    with pinfold.LocalCache(dram="8MiB") as cache:
+    with connection_type.open_local_cache(dram="8MiB") as cache:
         assert cache.find_prefix(keys) == cache.find_prefix([]) == 0
         cache.store_chain(keys, DATA[:2])
         cache.store_chain(keys, DATA[3:], start=3)
@@ -41,29 +39,21 @@ def test_prefix_lookup_and_load_stop_at_the_first_gap():
 
 
 @pytest.mark.processes
-def test_asyncio_stores_and_loads_a_chain(cluster_endpoint):
-    keys = make_chain("asyncio")
+def test_chain_is_stored_and_loaded(connection_type, cluster_endpoint):
+    keys = make_chain(f"stored by {connection_type.__name__}")
     buffers = [bytearray(SIZE) for _ in DATA]
-
-    async def store_and_load():
-        async with pinfold.connect_async(cluster_endpoint) as cache:
-            await cache.store_chain(keys, DATA, priority=2)
-            spec = (await cache.describe(keys[1])).spec
-            return (
-                await cache.find_prefix(keys),
-                len(await cache.load_prefix(keys, buffers)),
-                spec.parent,
-                spec.priority,
-            )
-
-    assert asyncio.run(store_and_load()) == (6, 6, group_id(keys[0]), 2)
+    with connection_type.connect(cluster_endpoint) as cache:
+        cache.store_chain(keys, DATA, priority=2)
+        spec = cache.describe(keys[1]).spec
+        assert (spec.parent, spec.priority) == (group_id(keys[0]), 2)
+        assert cache.find_prefix(keys) == len(cache.load_prefix(keys, buffers)) == 6
     assert buffers == [blocks[0] for blocks in DATA]
 
 
 @pytest.mark.processes
-def test_put_many_places_a_batch_on_one_node(cluster_endpoint):
-    keys = make_chain("batch")
-    with pinfold.connect(cluster_endpoint) as cache:
+def test_put_many_places_a_batch_on_one_node(connection_type, cluster_endpoint):
+    keys = make_chain(f"batch of {connection_type.__name__}")
+    with connection_type.connect(cluster_endpoint) as cache:
         cache.put_many(zip(keys, DATA, strict=True))
         assert len({route.node for route in cache.locate_many(keys)}) == 1
 

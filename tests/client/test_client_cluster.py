@@ -33,7 +33,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def make_key(name: str, blocks: int = 3) -> Key:
-    return Key("tenant", "model", "1", LAYOUT, name, blocks)
+    """Return a key of the running test alone, because both connection types share the cluster."""
+    _, _, test = os.environ["PYTEST_CURRENT_TEST"].rpartition("::")
+    return Key("tenant", test, "1", LAYOUT, name, blocks)
 
 
 def make_blocks(name: str, blocks: int = 3) -> list[bytes]:
@@ -48,10 +50,10 @@ def cluster_fixture() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(name="cache")
-def cache_fixture(cluster: LocalCluster) -> Iterator[Connection]:
+def cache_fixture(connection_type, cluster: LocalCluster) -> Iterator[Connection]:
     # After a directory restart, `node=` is ignored until that node has sent its inventory.
     cluster.wait_ready()
-    with connect(cluster.endpoint, timeout_ms=20_000) as connection:
+    with connection_type.connect(cluster.endpoint, timeout_ms=20_000) as connection:
         yield connection
 
 
@@ -123,8 +125,8 @@ def test_large_groups_round_trip_in_chunks_concurrently(cluster: LocalCluster) -
     asyncio.run(run_scenario())
 
 
-def test_unreachable_endpoint_fails_with_exit_code_4() -> None:
-    with connect("tcp://127.0.0.1:1", timeout_ms=300) as cache:
+def test_unreachable_endpoint_fails_with_exit_code_4(connection_type) -> None:
+    with connection_type.connect("tcp://127.0.0.1:1", timeout_ms=300) as cache:
         with pytest.raises(CallFailed) as caught:
             cache.status()
         assert caught.value.exit_code == 4
@@ -132,13 +134,15 @@ def test_unreachable_endpoint_fails_with_exit_code_4() -> None:
         cache.status()
 
 
-def test_shared_memory_reads_bypass_the_node(cluster: LocalCluster, cache: Connection) -> None:
+def test_shared_memory_reads_bypass_the_node(
+    connection_type, cluster: LocalCluster, cache: Connection
+) -> None:
     """Reads succeed while the node is paused."""
     key = make_key("local")
     blocks = make_blocks("local")
     cache.put_cache(key, blocks, node="n1")
     buffer = bytearray(4096 * 3)
-    with connect(cluster.endpoint) as other:
+    with connection_type.connect(cluster.endpoint) as other:
         wait_until(
             lambda: other.get_cache(key) and other._loop.shared_memory, "the node shares its memory"
         )
@@ -158,7 +162,9 @@ def test_shared_memory_reads_bypass_the_node(cluster: LocalCluster, cache: Conne
             cluster.resume("n1")
 
 
-def test_shared_memory_hits_are_reported_on_close(cluster: LocalCluster, cache: Connection) -> None:
+def test_shared_memory_hits_are_reported_on_close(
+    connection_type, cluster: LocalCluster, cache: Connection
+) -> None:
     key = make_key("read last")
     cache.put_cache(key, make_blocks("read last"), node="n1")
 
@@ -170,7 +176,7 @@ def test_shared_memory_hits_are_reported_on_close(cluster: LocalCluster, cache: 
 
     before = count_hits()
     reads = 0
-    with connect(cluster.endpoint) as other:
+    with connection_type.connect(cluster.endpoint) as other:
         while not other._loop.shared_memory or reads < 5:
             other.get_cache(key)
             reads += 1
@@ -223,8 +229,8 @@ def endpoints(cluster, request):
         yield both if request.param else cluster.endpoint
 
 
-def test_custom_transport_needs_only_the_released_methods(endpoints):
-    with connect(endpoints, make_wire=ReleasedWire) as cache:
+def test_custom_transport_needs_only_the_released_methods(connection_type, endpoints):
+    with connection_type.connect(endpoints, make_wire=ReleasedWire) as cache:
         cache.put_cache(key := make_key("custom"), blocks := make_blocks("custom"))
         assert list(cache.get_cache(key).data) == list(blocks)
 

@@ -14,12 +14,13 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key
 from pinfold.transport.base import MisuseError
 from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness
+from tests.support.awaiting import BLOCKING_ONLY
 from tests.support.waiting import WAIT_S, wait_until
 
 
 @pytest.fixture(name="harness")
-def connection_harness_fixture() -> Iterator[ConnectionHarness]:
-    created = ConnectionHarness()
+def connection_harness_fixture(connection_type) -> Iterator[ConnectionHarness]:
+    created = ConnectionHarness(connection_type.connect)
     yield created
     created.cache.close()
 
@@ -63,6 +64,7 @@ def test_get_into_fills_the_callers_buffer(harness: ConnectionHarness) -> None:
     assert isinstance(missing, CallFailed)
 
 
+@BLOCKING_ONLY
 def test_completed_future_makes_fileno_readable(harness: ConnectionHarness) -> None:
     descriptor = harness.cache.fileno()
     assert not select.select([descriptor], [], [], 0)[0]
@@ -79,6 +81,7 @@ def test_completed_future_makes_fileno_readable(harness: ConnectionHarness) -> N
     assert harness.cache.submit_get(KEY).result().group == filled.result().group
 
 
+@BLOCKING_ONLY
 def test_blocking_call_in_a_future_callback_is_rejected(harness: ConnectionHarness) -> None:
     errors = list[BaseException]()
 
@@ -94,6 +97,7 @@ def test_blocking_call_in_a_future_callback_is_rejected(harness: ConnectionHarne
     wait_until(lambda: not harness.cluster.holds)
 
 
+@BLOCKING_ONLY
 def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness) -> None:
     harness.wire.silent = True
     future = harness.cache.submit_put(KEY, BLOCKS)
@@ -105,6 +109,7 @@ def test_cancelled_put_future_leaves_no_pending_call(harness: ConnectionHarness)
 
 
 @pytest.mark.parametrize("moment", ["moving bytes", "waiting"])
+@BLOCKING_ONLY
 def test_interrupted_put_many_waits_for_its_calls_to_end(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:

@@ -115,8 +115,8 @@ def test_batch_fills_each_kind_of_buffer_around_a_miss(cache, chain):
     assert [each[: 2 * BLOCK] for each in whole] == [b"".join(make_blocks(key)) for key in keys]
 
 
-def test_list_of_one_cell_labels_results_and_refuses_other_labels(cells):
-    with pinfold.connect(f"main={cells.cells['c1'].endpoint}") as cache:
+def test_list_of_one_cell_labels_results_and_refuses_other_labels(connection_type, cells):
+    with connection_type.connect(f"main={cells.cells['c1'].endpoint}") as cache:
         store(cache, keys := make_chain(4), node="main/n2")
         pinned = cache.pin_prefix(keys)
         routes = [*pinned.routes, *[got.route for got in cache.load_prefix(keys)]]
@@ -128,20 +128,22 @@ def test_list_of_one_cell_labels_results_and_refuses_other_labels(cells):
             cache.put_cache(keys[0], make_blocks(keys[0]), node="other/n2")
 
 
-def test_load_takes_each_run_from_the_cell_that_has_it(cells):
+def test_load_takes_each_run_from_the_cell_that_has_it(connection_type, cells):
     keys = make_chain(8)
     for name, start in (("c1", 0), ("c2", 4)):
-        with pinfold.connect(cells.cells[name].endpoint) as cache:
+        with connection_type.connect(cells.cells[name].endpoint) as cache:
             store(cache, keys[: start + 4], start)
-    with pinfold.connect(cells.endpoint, cell_wait_ms=2_000) as cache:
+    with connection_type.connect(cells.endpoint, cell_wait_ms=2_000) as cache:
         assert load(cache, make_chain(1, keys)) == 8
         assert [got.route.cell for got in cache.get_many(keys)] == ["c1"] * 4 + ["c2"] * 4
 
 
 @pytest.mark.parametrize("request_id", ["", "r"])
-def test_later_parts_of_a_long_chain_are_no_hits_after_a_miss(monkeypatch, request_id):
+def test_later_parts_of_a_long_chain_are_no_hits_after_a_miss(
+    connection_type, monkeypatch, request_id
+):
     monkeypatch.setattr("pinfold.client.chains.LOOKUP_MAX", 2)
-    with pinfold.LocalCache(dram="32MiB", attempt_ms=10_000) as cache:
+    with connection_type.open_local_cache(dram="32MiB", attempt_ms=10_000) as cache:
         store(cache, keys := make_chain(8), run=1)
         cache.evict_cache(keys[3])
         assert cache.find_prefix(keys, request=request_id) == 3
@@ -149,9 +151,9 @@ def test_later_parts_of_a_long_chain_are_no_hits_after_a_miss(monkeypatch, reque
     assert (counters["prefix_hits"], counters["prefix_chunks"]) == (3, 8)
 
 
-def test_unknown_degradation_names_the_modes():
+def test_unknown_degradation_names_the_modes(connection_type):
     with pytest.raises(ValueError, match="one of error, recompute"):
-        pinfold.connect("tcp://127.0.0.1:1", degradation="recomptue")
+        connection_type.connect("tcp://127.0.0.1:1", degradation="recomptue")
 
 
 def test_holds_and_evictions_act_on_the_whole_run(cache, chain):
@@ -223,11 +225,11 @@ def test_copied_head_outlives_its_run_and_is_evicted_with_it(cache, chain):
     assert not any(hasattr(each, "copy") for each in cache.locate_many(chain[4:8]))
 
 
-def test_concurrent_writers_of_overlapping_runs_lose_no_chunk(cells):
+def test_concurrent_writers_of_overlapping_runs_lose_no_chunk(connection_type, cells):
     endpoint = cells.cells["c2"].endpoint
     ways = [(0, 5), (2, 4), (3, 1), (1, 16)]
     with ExitStack() as stack, ThreadPoolExecutor(4) as pool:
-        caches = [stack.enter_context(pinfold.connect(endpoint)) for _ in ways]
+        caches = [stack.enter_context(connection_type.connect(endpoint)) for _ in ways]
         barrier = Barrier(4)
 
         def write(cache, keys, way):
@@ -249,30 +251,30 @@ def test_concurrent_writers_of_overlapping_runs_lose_no_chunk(cells):
         ("1MiB", {"node.group": "80KiB"}, 0, [1] * 8),
     ],
 )
-def test_run_shrinks_to_fit(dram, settings, quota, expected):
-    with pinfold.LocalCache(dram, settings=settings) as cache:
+def test_run_shrinks_to_fit(connection_type, dram, settings, quota, expected):
+    with connection_type.open_local_cache(dram, settings=settings) as cache:
         cache.set_limits("t", quota_bytes=quota)
         assert all(store(cache, keys := make_chain(8), run=16))
         assert (list_run_lengths(cache, keys), load(cache, keys)) == (expected, 8)
 
 
-def test_repeated_keys_do_not_prevent_runs():
-    with pinfold.LocalCache("32MiB") as cache:
+def test_repeated_keys_do_not_prevent_runs(connection_type):
+    with connection_type.open_local_cache("32MiB") as cache:
         assert store(cache, make_chain(2) * 2) == [True, True, False, False]
         store(cache, keys := make_chain(4))
         assert list_run_lengths(cache, keys) == [4]
 
 
-def test_shorter_last_chunk_is_stored_alone():
-    with pinfold.LocalCache("8MiB") as cache:
+def test_shorter_last_chunk_is_stored_alone(connection_type):
+    with connection_type.open_local_cache("8MiB") as cache:
         cache.store_chain(keys := make_chain(3), [[b"ab"] * 2, [b"cd"] * 2, [b"e"] * 2], run=4)
         assert list_run_lengths(cache, keys) == [2, 1]
         assert [bytes(got.data[1]) for got in cache.load_prefix(keys)] == [b"ab", b"cd", b"e"]
 
 
 @pytest.mark.parametrize("run", [0, -1, 2.5, "4", None])
-def test_invalid_run_length_stores_nothing(run):
-    with pinfold.LocalCache("8MiB") as cache:
+def test_invalid_run_length_stores_nothing(connection_type, run):
+    with connection_type.open_local_cache("8MiB") as cache:
         with pytest.raises(ValueError, match="run"):
             store(cache, make_chain(2), run=run)
         assert cache.status().groups == 0

@@ -2,11 +2,9 @@
 
 import pytest
 
-import pinfold
 
-
-def test_set_limits_parses_units_and_rejects_ambiguity():
-    with pinfold.LocalCache() as cache:
+def test_set_limits_parses_units_and_rejects_ambiguity(connection_type):
+    with connection_type.open_local_cache() as cache:
         limits = cache.set_limits(
             "t", read_bytes_per_s=2e6, write_bytes_per_s="3 MiB/s", quota_bytes="1G"
         ).limits

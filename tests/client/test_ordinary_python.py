@@ -88,7 +88,7 @@ def test_cell_list_is_reread_from_the_same_file(tmp_path, monkeypatch):
     ("call", "message"),
     [
         (lambda cache: cache.put_cache(KEY, [b"no"], timeout_ms=2**63), "timeout_ms must be"),
-        (lambda cache: cache.submit_get(KEY, timeout_ms=10**400), "timeout_ms must be"),
+        (lambda cache: cache.submit_get(KEY, timeout_ms=10**400).result(), "timeout_ms must be"),
         (lambda cache: cache.close(timeout_ms=2**63), "timeout_ms must be"),
         (lambda _: pinfold.LocalCache(timeout_ms=2**63), "timeout_ms must be"),
         (lambda cache: cache.begin(evolve(KEY, blocks=10**9), 1), "group_blocks_max"),
@@ -96,8 +96,8 @@ def test_cell_list_is_reread_from_the_same_file(tmp_path, monkeypatch):
         (lambda cache: cache.get_cache(KEY, blocks=range(10**9)), "group_blocks_max"),
     ],
 )
-def test_oversized_argument_is_refused(call, message):
-    with pinfold.LocalCache("4MiB") as cache:
+def test_oversized_argument_is_refused(connection_type, call, message):
+    with connection_type.open_local_cache("4MiB") as cache:
         with pytest.raises((ValueError, pinfold.CallFailed), match=message):
             call(cache)
         assert cache.put_cache(KEY, [b"kv"]).created

@@ -35,8 +35,8 @@ def wait_for_tier(cache, chain, tier):
 
 
 @pytest.mark.parametrize("call", ["prefetch", "find_prefix"])
-def test_first_read_after_a_prefetch_comes_from_dram(tmp_path, call):
-    with pinfold.LocalCache("2MiB", "16MiB", tmp_path) as cache:
+def test_first_read_after_a_prefetch_comes_from_dram(connection_type, tmp_path, call):
+    with connection_type.open_local_cache("2MiB", "16MiB", tmp_path) as cache:
         chain = store_test_chain(cache, "old", 12)
         for name in "abcd":
             store_test_chain(cache, name, 10)

@@ -20,8 +20,8 @@ def cluster():
 
 
 @pytest.fixture
-def cache(cluster):
-    return cluster.connect("a")
+def cache(connection_type, cluster):
+    return connection_type.connect_virtual(cluster, "a")
 
 
 def store(cache, keys, **options):
@@ -126,8 +126,8 @@ def count_sessions_after_two_leases(cluster):
     return len(cluster.directory.state.sessions)
 
 
-def test_streaming_write_outlasts_the_lease_of_an_idle_client(cluster):
-    cache = cluster.connect("a", lease_ms=LEASE_MS)
+def test_streaming_write_outlasts_the_lease_of_an_idle_client(connection_type, cluster):
+    cache = connection_type.connect_virtual(cluster, "a", lease_ms=LEASE_MS)
     with cache.begin(QUESTION, 2, timeout_ms=10 * LEASE_MS) as writer:
         cluster.advance(3 * LEASE_MS)
         writer.write(0, b"kv")
@@ -136,8 +136,8 @@ def test_streaming_write_outlasts_the_lease_of_an_idle_client(cluster):
 
 
 @pytest.mark.parametrize("end", ["seal", "abort", "timeout"])
-def test_ended_streaming_write_keeps_no_session(cluster, end):
-    cache = cluster.connect("a", lease_ms=LEASE_MS)
+def test_ended_streaming_write_keeps_no_session(connection_type, cluster, end):
+    cache = connection_type.connect_virtual(cluster, "a", lease_ms=LEASE_MS)
     writer = cache.begin(QUESTION, 2, timeout_ms=5 * LEASE_MS)
     writer.write(0, b"kv")
     assert count_sessions_after_two_leases(cluster) == 1

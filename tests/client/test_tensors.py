@@ -15,6 +15,7 @@ import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
 from pinfold.client.buffers import ReadTarget
 from pinfold.core.ids import group_id
+from tests.support.awaiting import BLOCKING_ONLY
 from tests.support.cuda_double import make_gpu
 
 DTYPES = [
@@ -32,8 +33,8 @@ KEY = Key("t", "m", "1", Layout(KV.dtype, KV.shape), "p", 1)
 
 
 @pytest.fixture(name="cache")
-def cache_fixture():
-    with LocalCache("8MiB") as cache:
+def cache_fixture(connection_type):
+    with connection_type.open_local_cache("8MiB") as cache:
         cache.put_cache(KEY, [KV])
         yield cache
 
@@ -162,6 +163,7 @@ def test_tensors_that_require_grad_are_accepted(cache):
 
 @pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.parametrize("cancel", [True, False])
+@BLOCKING_ONLY
 def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_shared, cancel):
     copying = Event()
     proceed = Event()
@@ -184,6 +186,7 @@ def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_sh
     assert torch.equal(target, KV)
 
 
+@BLOCKING_ONLY
 def test_future_reports_a_miss_or_a_small_buffer(cache):
     assert isinstance(
         cache.submit_get_into(bytes(16), bytearray(1)).exception(30), pinfold.CallFailed

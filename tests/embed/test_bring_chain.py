@@ -21,8 +21,8 @@ def cluster():
 
 
 @pytest.fixture
-def cache(cluster):
-    with cluster.connect("a") as cache:
+def cache(connection_type, cluster):
+    with connection_type.connect_virtual(cluster, "a") as cache:
         yield cache
 
 

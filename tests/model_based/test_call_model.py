@@ -23,7 +23,7 @@ from pinfold.verify.simulator.calls.execution import (
 from pinfold.verify.simulator.calls.model import CallModel, Entry, Fault, Value
 from pinfold.verify.simulator.calls.prompts import NODES, draw_key
 from pinfold.verify.simulator.config import Rng
-from tests.support.awaiting import AwaitingConnection
+from tests.support.awaiting import connect_awaiting
 from tests.support.waiting import wait_until
 
 DICE = st.integers(0, 2**32)
@@ -217,7 +217,7 @@ def connect_over_tcp(endpoint, **values):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("seed", "open_connection"),
-    [(1, connect), (2, AwaitingConnection), (3, connect_to_one_cell), (4, connect_over_tcp)],
+    [(1, connect), (2, connect_awaiting), (3, connect_to_one_cell), (4, connect_over_tcp)],
 )
 @pytest.mark.parametrize(
     "victims", [(), pytest.param(("n1", "directory"), marks=pytest.mark.nightly)]

@@ -64,8 +64,8 @@ def multi_cell_cluster_fixture():
 
 
 @pytest.fixture(name="client1")
-def first_client_fixture(fleet):
-    with connect(fleet.endpoint, home="c1") as cache:
+def first_client_fixture(fleet, connection_type):
+    with connection_type.connect(fleet.endpoint, home="c1", cell_wait_ms=2_000) as cache:
         yield cache
 
 

@@ -1,6 +1,5 @@
 """Loads over a socket from a real node: in place, verified once, and safe under stalls."""
 
-import asyncio
 import os
 import sys
 from concurrent.futures import wait
@@ -46,8 +45,8 @@ def cluster():
 
 
 @pytest.fixture
-def cache(cluster):
-    with pinfold.connect(cluster.endpoint, timeout_ms=60_000) as connection:
+def cache(connection_type, cluster):
+    with connection_type.connect(cluster.endpoint, timeout_ms=60_000) as connection:
         yield connection
 
 
@@ -82,18 +81,13 @@ def hashed(monkeypatch):
     return sizes
 
 
-async def load_with_asyncio(endpoint, key, buffer):
-    async with pinfold.connect_async(endpoint) as cache:
-        return await cache.get_into(key, buffer)
-
-
 @pytest.mark.parametrize("is_list", [False, True])
 @pytest.mark.parametrize(
     "sizes",
     [(100,), (5 * MIB,), (3 * MIB, 1, 70 * KIB, 5, MIB), (40 * KIB,) * 100],
     ids=["inline", "one large block", "uneven blocks", "many requests"],
 )
-def test_every_call_fills_the_buffer_and_hashes_it_once(cluster, cache, hashed, sizes, is_list):
+def test_every_call_fills_the_buffer_and_hashes_it_once(cache, hashed, sizes, is_list):
     key = make_key(len(sizes))
     blocks = list(map(os.urandom, sizes))
     cache.put_cache(key, blocks)
@@ -101,7 +95,6 @@ def test_every_call_fills_the_buffer_and_hashes_it_once(cluster, cache, hashed, 
         lambda buffer: cache.get_into(key, buffer),
         lambda buffer: cache.load_prefix([key], [buffer])[0],
         lambda buffer: cache.submit_get_into(key, buffer).result(),
-        lambda buffer: asyncio.run(load_with_asyncio(cluster.endpoint, key, buffer)),
     ):
         hashed.clear()
         buffers = list(map(bytearray, sizes if is_list else [sum(sizes) + 7]))

@@ -1,13 +1,11 @@
 """Hits from the SSD of the reader's own host, while their promotion waits for the disk."""
 
-import asyncio
 import fcntl
 import signal
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-import pinfold
 from pinfold import Tier
 from pinfold.client import calls, promotion_wait
 from pinfold.client.batches import RequestBatch
@@ -23,8 +21,9 @@ pytestmark = pytest.mark.processes
 TIMEOUT_MS = 600_000
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster():
+    """A new node for each test, because a node pauses its promotions after one has failed."""
     # As with runs of real size, one moves while the others are queued.
     values = partial_hits.VALUES | {"node.ssd": "160MiB", "node.local_moves_max": "1"}
     with LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as running:
@@ -32,8 +31,8 @@ def cluster():
 
 
 @pytest.fixture
-def cache(cluster):
-    with pinfold.connect(cluster.endpoint, timeout_ms=TIMEOUT_MS) as connection:
+def cache(connection_type, cluster):
+    with connection_type.connect(cluster.endpoint, timeout_ms=TIMEOUT_MS) as connection:
         yield connection
 
 
@@ -70,19 +69,8 @@ def hold_promotions(cluster, cache, keys, owner, method):
         yield
 
 
-def load_blocking(endpoint, cache, keys):
+def load_directly(endpoint, cache, keys):
     return [got.data for got in cache.load_prefix(keys)]
-
-
-def load_with_asyncio(endpoint, cache, keys):
-    async def load():
-        async with pinfold.connect_async(endpoint, timeout_ms=TIMEOUT_MS) as connection:
-            await connection.stat(cache.status().nodes[0].address)
-            wait_until(lambda: connection._loop.shared_memory, "the memory is mapped")
-            await connection.find_prefix(keys)
-            return await connection.load_prefix(keys)
-
-    return [got.data for got in asyncio.run(load())]
 
 
 def load_as_a_worker(endpoint, cache, keys):
@@ -98,7 +86,7 @@ def load_as_a_worker(endpoint, cache, keys):
     return targets
 
 
-@pytest.mark.parametrize("load", [load_blocking, load_with_asyncio, load_as_a_worker])
+@pytest.mark.parametrize("load", [load_directly, load_as_a_worker])
 def test_hit_comes_through_shared_memory(cluster, cache, load):
     node = cluster.nodes["n1"]
     keys = store_run(cache, "ssd") + store_run(cache, "ssd")

@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from typing import Any
 
+from pinfold.core.answers import Told
 from pinfold.core.events import PeerUnreachable
 from pinfold.transport.base import MisuseError, Problem
 from tests.support.fake_cluster import FakeCluster
@@ -28,6 +29,7 @@ class QueueWire:
         """An exception for the next `poll` to raise."""
         self.lock = threading.Lock()  # protects `cluster`, which tests inspect
         self._answers: deque[Any] = deque()
+        self._directory = ""
         self._woken = threading.Event()
 
     def send(self, target: str, message: Any) -> None:
@@ -35,9 +37,12 @@ class QueueWire:
             raise MisuseError("a value that cannot be serialized")
         if not self.silent:
             with self.lock:
-                self._answers += [
-                    (target, answer) for answer in self.cluster.receive(target, message)
-                ]
+                if target != self.cluster.node_address:
+                    self._directory = target
+                for answer in self.cluster.receive(target, message):
+                    # A write to the node makes the directory notify those who wait for it.
+                    source = self._directory if isinstance(answer, Told) else target
+                    self._answers.append((source, answer))
 
     def poll(self, timeout_ms: int) -> list[tuple[Any, Any]]:
         if self.fatal is not None:
