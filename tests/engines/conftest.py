@@ -10,9 +10,17 @@ from unittest.mock import patch
 
 import pytest
 
+import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import ON_CPU, make_model
 from tests.engines.patches import LONG_LOOKUP_TIMEOUTS
+from tests.engines.seed_share import is_left_out
+
+
+def pytest_collection_modifyitems(config, items):
+    left_out = [item for item in items if is_left_out(item, pinfold.__version__)]
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = [item for item in items if item not in left_out]
 
 
 @pytest.fixture(scope="module", autouse=True)

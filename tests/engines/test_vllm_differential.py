@@ -16,6 +16,8 @@ Twenty more seeds draw two engines that differ in one flag or variable, some wit
 second must give the tokens of a reference with its own setting, and must hit if that is neutral.
 This must fail with the adapter of release 0.6.
 
+Of these 100 seeds, a run has the quarter that the version selects (`seed_share.py`), and CI's.
+
 Four seeds run MLA with MTP on one and two ranks, which share through the option `shards`. They must
 fail if loads lose a layer.
 
@@ -65,6 +67,7 @@ def draw(seed):
 
 
 @pytest.mark.parametrize("seed", list_seeds(80, CI_SEEDS))
+@pytest.mark.seed_share
 def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
     scenario = Scenario(seed, draw(seed), references)
     scenario.run(tmp_path / "cluster")
@@ -72,6 +75,7 @@ def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", list_seeds(20, in_ci=()))
+@pytest.mark.seed_share
 def test_engine_with_another_setting_misses_or_gives_its_own_tokens(references, seed, tmp_path):
     from tests.engines.newest_on_cpu import IS_NEWEST
 

@@ -6,15 +6,20 @@ import re
 import shutil
 import subprocess
 import sys
-from itertools import chain
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+from tests.engines.seed_share import is_in_share
 from tests.support.world_share import SHARES, select_share
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+COMMON_FILES = {
+    "Makefile": "## Help\ntest:\n\tpytest\n",
+    "pyproject.toml": 'version = "1.0"\n',
+    "pinfold/__init__.py": '__version__ = "1.0"\n',
+}
 PROGRAM = """#!/bin/bash
 echo "$0 $*" >> "$CALLS"
 mkdir -p .pytest_cache/d/pinfold
@@ -49,7 +54,7 @@ def clone(tmp_path: Path) -> Path:
     files[".gitignore"] = "/build\n/calls\n/.pytest_cache\n"
     files["conversation_trace.jsonl"] = ""
     files["specs/compatibility.md"] = ""
-    files["CONTRIBUTING.md"] = GUIDE
+    files |= COMMON_FILES
     for name, text in files.items():
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -117,15 +122,15 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     assert run_script(clone, ".ci/release").returncode == 0
     assert list_make_targets_called(clone) == ["test", "spec"]
 
-    (clone / "pyproject.toml").touch()
+    (clone / "constraints.txt").touch()
     assert run_script(clone, ".ci/release", "worlds").returncode == 0
     assert list_make_targets_called(clone) == ["explore"]
 
 
-def run_release_check(clone: Path) -> list[str]:
+def run_release_check(clone: Path, *parts: str) -> list[str]:
     """Return the parts that were not skipped."""
     (clone / ".ci/run").write_text("")  # whose steps would look like parts
-    run = run_script(clone, ".ci/release")
+    run = run_script(clone, ".ci/release", *parts)
     assert run.returncode == 0, run.stderr
     return re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
 
@@ -141,6 +146,7 @@ def test_edit_undoes_only_the_parts_that_it_touches(clone: Path) -> None:
         ("tests/verify/fixed_seeds.txt", "", "new-seeds ci swarm"),
         ("pinfold/engines/vllm/worker.py", "", "engines stalls ci long-tests cuda"),
         ("core/node/io.py", "", "stalls ci swarm worlds tla mutants long-tests deep-worlds"),
+        ("pyproject.toml", 'version = "1.1"\n', "new-seeds engines ci package"),
         ("constraints.txt", "", " ".join(every_part)),
     ]
     for file, text, parts in edits:
@@ -149,17 +155,25 @@ def test_edit_undoes_only_the_parts_that_it_touches(clone: Path) -> None:
         assert run_release_check(clone) == parts.split(), file
 
 
-def test_release_check_refuses_a_guide_without_its_table(clone: Path) -> None:
-    (clone / "CONTRIBUTING.md").write_text(GUIDE.replace("| Part |", "| Step |"))
-    run = run_script(clone, ".ci/release")
-    assert (run.returncode, run.stderr) == (2, "CONTRIBUTING.md has no table of parts\n")
+def test_stamps_ignore_only_comments_and_the_version(clone: Path) -> None:
+    run_release_check(clone, "new-seeds", "swarm")
+    edits = [
+        ("Makefile", "# Note\n\n## Other help\ntest:\n\t@# Why\n\tpytest\n", ""),
+        ("Makefile", "test:\n\tpytest -k '#'\n", "new-seeds swarm"),
+        ("pinfold/__init__.py", '__version__ = "1.1"\n', "new-seeds"),
+        ("pinfold/__init__.py", 'import os\n__version__ = "1.1"\n', "swarm"),
+        ("pyproject.toml", 'version = "1.0"\npython_version = "4"\n', "new-seeds swarm"),
+    ]
+    for file, text, parts in edits:
+        (clone / file).write_text(text)
+        assert run_release_check(clone, "new-seeds", "swarm") == parts.split(), text
 
 
 @pytest.mark.parametrize(
     ("file", "failed"), [("notes.md", set()), ("Makefile", {"proofs", "unchanged files"})]
 )
 def test_edit_during_the_check_fails_its_readers(clone: Path, file: str, failed: set[str]) -> None:
-    (clone / "bin/make").write_text(f'#!/bin/bash\n[ "$2" != prove ] || touch {file}\n')
+    (clone / "bin/make").write_text(f'#!/bin/bash\n[ "$2" != prove ] || echo x >>{file}\n')
     run = run_script(clone, ".ci/release", "worlds", "proofs")
     assert list_failed_steps(run.stdout) == failed
 
@@ -194,14 +208,13 @@ def list_named_pages(files: list[Path]) -> set[str]:
     return pages
 
 
-def read_patterns() -> dict[str, list[list[str]]]:
+@cache
+def read_patterns() -> dict[str, list[str]]:
     """Return, by part, the patterns of its files and of the pages whose code blocks it reads."""
-    table = GUIDE.partition("\n| Part | Runs |")[2].partition("\n\n")[0]
-    rows = [row.strip("|").split("|") for row in table.splitlines()[2:]]
-    return {
-        name.strip(" `"): [re.findall("`(.*?)`", cell) for cell in cells]
-        for name, _, *cells in rows
-    }
+    script = """source .ci/parts.sh
+    for name in "${parts[@]}"; do echo "$name ${files_of[$name]} ${code_blocks_of[$name]}"; done"""
+    lines = subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True).splitlines()
+    return {name: patterns for name, *patterns in map(str.split, lines)}
 
 
 def expand_pattern(pattern: str) -> set[str]:
@@ -215,15 +228,15 @@ def expand_pattern(pattern: str) -> set[str]:
 
 def list_declared_files(part: str) -> set[str]:
     files = set()
-    for pattern in chain(*read_patterns()[part]):
+    for pattern in read_patterns()[part]:
         found = expand_pattern(pattern)
-        assert found, f"{pattern} in CONTRIBUTING.md matches no file"
+        assert found, f"{pattern} in .ci/parts.sh matches no file"
         files = files - found if pattern.startswith("!") else files | found
     return files
 
 
-def test_table_has_each_part_of_the_script_and_only_files_that_exist() -> None:
-    functions = re.findall(r"^check_(\w+)\(", (ROOT / ".ci/release").read_text(), re.MULTILINE)
+def test_each_part_has_a_function_and_only_files_that_exist() -> None:
+    functions = re.findall(r"^check_(\w+)\(", (ROOT / ".ci/parts.sh").read_text(), re.MULTILINE)
     assert sorted(read_patterns()) == sorted(name.replace("_", "-") for name in functions)
     assert all(map(list_declared_files, read_patterns()))
 
@@ -235,7 +248,7 @@ def test_part_depends_on_its_code_and_on_the_pages_that_this_names(part: str) ->
     assert {str(file.relative_to(ROOT)) for file in entry_files} - declared == set()
     for name in list_named_pages([ROOT / "tests/conftest.py", *entry_files]):
         pattern = re.sub(r"{.*?}", "*", name)
-        assert fnmatch.filter(declared, f"*{pattern}"), f"add {name} to the table of parts"
+        assert fnmatch.filter(declared, f"*{pattern}"), f"add {name} to .ci/parts.sh"
 
 
 def test_mutants_depend_on_the_files_that_they_change() -> None:
@@ -256,6 +269,15 @@ def test_each_world_is_in_one_share() -> None:
     worlds = list("abcdefghijklm")
     shares = [select_share(worlds, f"{commit:x}") for commit in range(SHARES)]
     assert sorted(world for share in shares for world in share) == worlds
+
+
+@pytest.mark.parametrize("count", [20, 80])
+@pytest.mark.parametrize("version", ["0.{}.0", "1.2.{}", "0.{}.0.dev0"])
+def test_four_releases_run_each_differential_seed_once(count: int, version: str) -> None:
+    versions = map(version.format, range(8, 12))
+    shares = [[seed for seed in range(count) if is_in_share(seed, each)] for each in versions]
+    assert sorted(seed for share in shares for seed in share) == list(range(count))
+    assert set(map(len, shares)) == {count // 4}
 
 
 def test_help_lists_every_target() -> None:
