@@ -5,6 +5,7 @@
 full_cache      loads alone and engines on a full cache, against Redis, Mooncake Store and the last
                 release. For one measurement, see `python -m benchmarks.full_cache --help`
 loads           plain TCP loads in calls of two sizes, and their server's CPU time, against Redis
+                and the last release
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 
@@ -24,6 +25,7 @@ hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
 first_token     a small transformer's time to first token from each tier, for `make gpu`
 
+Exits with 1 if a result misses its bound, or if a baseline is missing.
 Data goes into the temporary folder; set TMPDIR to use another disk.
 """
 
@@ -40,7 +42,14 @@ from time import monotonic
 from types import FrameType
 
 from benchmarks import show
-from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_progress
+from benchmarks.measure import (
+    FULL,
+    QUICK,
+    SectionResult,
+    describe_python,
+    log_progress,
+    report_problems,
+)
 
 DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
@@ -107,7 +116,8 @@ def main() -> int:
         log_progress(f"  {monotonic() - started:.0f} s")
         if not args.json:
             print(*show.format_markdown(name, sections[name]), sep="\n", flush=True)
-        if args.write:
+        # Without a baseline, the page would lose its ratios to that peer.
+        if args.write and not sections[name].missing:
             show.update_page(args.write, name, sections[name])
     host = {"python": describe_python(), "cores": os.cpu_count(), "load": os.getloadavg()[0]}
     report = json.dumps(
@@ -119,10 +129,7 @@ def main() -> int:
         file = args.plot / f"{'-'.join(args.sections) or 'benchmarks'}.html"
         file.write_text(show.render_html(sections, report), encoding="utf-8")
         log_progress(str(file))
-    failures = [failure for result in sections.values() for failure in result.failures]
-    for failure in failures:
-        log_progress(f"too slow: {failure}")
-    return int(bool(failures))
+    return report_problems(sections.values())
 
 
 if __name__ == "__main__":

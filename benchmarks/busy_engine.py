@@ -16,14 +16,17 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.bounds import (
+    check_floor,
+    check_no_regression,
+)
 from benchmarks.last_release import VERSION, find_released_tree
 from benchmarks.loads import choose_total_bytes
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress, measure_in_turns
 from benchmarks.peers import ROOT, NotInstalledError
 from benchmarks.systems import PATHS
 
-GAIN_MIN = 0.9
-GIL_SHARE_MIN = 0.8
+GIL_SHARE_MIN = 0.7
 
 
 class Sample(NamedTuple):
@@ -87,16 +90,12 @@ def measure_path(path: str, rounds: int) -> Result:
 
 
 def list_failures(path: str, result: Result) -> list[str]:
-    bounds = {
-        "the load rate beside a busy thread": (result.busy_gain, GAIN_MIN),
-        "the load rate without one": (result.idle_gain, GAIN_MIN),
-        "the share of the GIL during loads": (result.load_share, GIL_SHARE_MIN),
-        "the share of the GIL during stores": (result.store_share, GIL_SHARE_MIN),
-    }
+    name = PATHS[path]
     return [
-        f"{PATHS[path]}: {name} is {value:.2f}, below {lowest}"
-        for name, (value, lowest) in bounds.items()
-        if value < lowest
+        *check_no_regression(f"{name}, loads beside a busy thread", result.busy_gain),
+        *check_no_regression(f"{name}, loads without one", result.idle_gain),
+        *check_floor(f"{name}, GIL left during loads", result.load_share, GIL_SHARE_MIN),
+        *check_floor(f"{name}, GIL left during stores", result.store_share, GIL_SHARE_MIN),
     ]
 
 

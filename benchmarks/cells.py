@@ -8,6 +8,9 @@ from itertools import count
 from statistics import median
 
 import pinfold
+from benchmarks.bounds import (
+    check_ceiling,
+)
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import RunSize, SectionResult, Table, measure_in_turns
 from pinfold.core.runs import RECOMMENDED_RUN
@@ -18,6 +21,8 @@ CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 """Requests per conversation, new chunks per request, and conversations per round."""
 WARM_UP_ROUNDS = 5
 """These fill the cache, and are not counted."""
+RATIO_MAX = 1.7
+"""If each cell did the work of both, the ratio would be 2."""
 CHUNK = [bytes(4_096)]
 PREFIXES = map(str, count())
 
@@ -93,7 +98,8 @@ def run(size: RunSize) -> SectionResult:
         ("One cell, per request", f"{single:,.0f} µs"),
         ("Two cells together, per request", f"{double:,.0f} µs"),
     ]
-    rows.append(("Two cells relative to one", f"{median(b / a for a, b in rounds):.2f}"))
+    ratio = median(two / one for one, two in rounds)
+    rows.append(("Two cells relative to one", f"{ratio:.2f}"))
     rows.append(("Answering another cell's miss", f"{probe_us:,.0f} µs"))
     result = SectionResult(
         f"A full cache on LMDB. A request stores {NEW_CHUNKS} chunks and on average hits "
@@ -102,4 +108,5 @@ def run(size: RunSize) -> SectionResult:
     result.tables.append(
         Table("Measured directory CPU, medians of interleaved rounds", ("Work", "CPU"), rows)
     )
+    result.failures = check_ceiling("The CPU time of two cells relative to one", ratio, RATIO_MAX)
     return result

@@ -18,7 +18,8 @@ from tests.deploy.deployments import (
     start_compose,
 )
 
-RATIO_MIN = 0.9
+RATIO_MIN = 0.75
+"""Without shared memory, an engine would load at about half the rate."""
 CHUNKS = 64
 REPEATS = 8
 

@@ -25,6 +25,11 @@ from statistics import median
 
 import pinfold
 from benchmarks import loads, peers
+from benchmarks.bounds import (
+    HOST_MARGIN,
+    RELEASE_RATIO_MIN,
+    check_floor,
+)
 from benchmarks.clusters import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,
@@ -71,14 +76,21 @@ ROLES = "engines", "node", "directory"
 MIX_S = 1.25
 MIX_ROUNDS = 3
 """Each round fills every system's cache several times. `--compare` gives one cell more rounds."""
-RELEASE_RATIO_MIN = 0.85
-"""A full run fails if a cell is below this ratio to the last release."""
 KEYS_RATIO_MIN = 0.8
-"""It also fails if a site with access keys keeps less than this share of one host's throughput."""
-TLS_MIX_RATIOS_MIN = {256 * KIB: 0.35, 2 * MIB: 0.8, 16 * MIB: 1.0}
-"""The lowest encrypted throughput relative to Redis over TLS, by chunk size."""
-TLS_LOAD_RATIO_MIN = 1.0
-"""The same for loads alone."""
+"""The share of one host's throughput that a site with access keys must keep."""
+LOADS_ALONE = 100
+REDIS_RATIOS = {
+    (HOST_KEYS, 256 * KIB): {LOADS_ALONE: 1.0, 80: 0.27, 20: 0.19},
+    (HOST_KEYS, 2 * MIB): {LOADS_ALONE: 1.9, 80: 1.2, 20: 0.94},
+    (HOST_KEYS, 16 * MIB): {LOADS_ALONE: 2.0, 80: 1.7, 20: 1.4},
+    (TCP, 256 * KIB): {LOADS_ALONE: 0.66, 80: 0.22, 20: 0.16},
+    (TCP, 2 * MIB): {LOADS_ALONE: 0.95, 80: 0.85, 20: 0.61},
+    (TCP, 16 * MIB): {LOADS_ALONE: 1.1, 80: 1.1, 20: 0.75},
+    (TCP_KEYS, 256 * KIB): {LOADS_ALONE: 1.2, 80: 0.41, 20: 0.40},
+    (TCP_KEYS, 2 * MIB): {LOADS_ALONE: 1.7, 80: 1.3, 20: 1.1},
+    (TCP_KEYS, 16 * MIB): {LOADS_ALONE: 1.6, 80: 1.4, 20: 1.1},
+}
+"""The usual throughput relative to Redis by hit percentage, from which the floors derive."""
 LOAD_CHUNKS = 16
 LOAD_REPEATS = 4
 Runs = dict[tuple[str, int, int], list[Measurement]]
@@ -166,7 +178,9 @@ def list_failures(runs: Runs) -> list[str]:
     ]
     for size, percent in product(SIZES, HIT_PERCENTS):
         floors.append((HOST_KEYS, [HOST], size, percent, KEYS_RATIO_MIN))
-        floors.append((TCP_KEYS, REDIS_TLS, size, percent, TLS_MIX_RATIOS_MIN[size]))
+        for path in PATHS:
+            lowest = REDIS_RATIOS[path, size][percent] / HOST_MARGIN
+            floors.append((path, choose_redis(path), size, percent, lowest))
     return [
         f"{SYSTEMS[system]}, {SIZES[size]}, {percent}% hits: {ratio} of "
         f"{' or '.join(baselines)}, below {lowest}"
@@ -177,12 +191,14 @@ def list_failures(runs: Runs) -> list[str]:
 
 
 def list_load_failures(loaded: dict[int, loads.Rounds]) -> list[str]:
-    return [
-        f"{SYSTEMS[TCP_KEYS]}, {SIZES[size]}, loads alone: {ratio:.2f} of Redis over TLS, "
-        f"below {TLS_LOAD_RATIO_MIN}"
-        for size, rounds in loaded.items()
-        if (ratio := loads.compare_with_redis(rounds, TCP_KEYS)) < TLS_LOAD_RATIO_MIN
-    ]
+    failures = []
+    for path, size in product(PATHS, loaded):
+        failures += check_floor(
+            f"{SYSTEMS[path]}, {SIZES[size]}, loads alone, relative to Redis",
+            loads.compare_with_redis(loaded[size], path),
+            REDIS_RATIOS[path, size][LOADS_ALONE] / HOST_MARGIN,
+        )
+    return failures
 
 
 def build_release_table(runs: Runs) -> Table:

@@ -23,6 +23,9 @@ from tempfile import TemporaryDirectory
 from time import thread_time
 from typing import Any
 
+from benchmarks.bounds import (
+    check_ceiling,
+)
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, OPERATIONS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore
@@ -58,6 +61,7 @@ ROWS = {
     "event": "Longest step of a recovery, drain or scan, ms",
 }
 """Each row shows the largest of the measurements whose names have this prefix."""
+GROUP_BYTES_MAX = 2_400
 SLOWDOWN_MAX = 3
 FEW_GROUPS = 1_000
 BATCH = 32
@@ -344,12 +348,11 @@ def run(size: RunSize) -> SectionResult:
         for prefix, label in ROWS.items()
     ]
     head = ("Groups", f"{FEW_GROUPS:,}", f"{size.groups:,}")
+    failures = check_ceiling(ROWS["bytes"], many["bytes per group"], GROUP_BYTES_MAX)
+    for name in ("put, us", "get, us"):
+        failures += check_ceiling(f"{name}, with many groups", many[name], SLOWDOWN_MAX * few[name])
     return SectionResult(
         "One directory in one process, one node, one-block groups.",
         tables=[Table("Directory memory and CPU time", head, rows)],
-        failures=[
-            f"{name}: {many[name]} with {size.groups:,} groups, but {few[name]} with few"
-            for name in ("put, us", "get, us")
-            if many[name] > SLOWDOWN_MAX * few[name]
-        ],
+        failures=failures,
     )

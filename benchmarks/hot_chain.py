@@ -10,6 +10,9 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 
 import pinfold
+from benchmarks.bounds import (
+    check_ceiling,
+)
 from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -18,6 +21,8 @@ CHUNK = bytes(2 << 20)
 CHUNKS = 8
 WARM_UP_S = 8
 MEASURE_S = 4
+SHARE_MAX = 0.45
+"""Equal shares are a quarter. With copies on only two nodes, one would serve at least half."""
 SETTINGS = {"node.dram": "160MiB", "node.ssd": "0", "node.share": "false"}
 OPTIONS = ClusterOptions(("n1", "n2", "n3", "n4"), stores=(), values=SETTINGS)
 Reader = Callable[[pinfold.Connection, Sequence[pinfold.Key]], list[pinfold.GotGroup]]
@@ -74,7 +79,11 @@ def run(_size: RunSize) -> SectionResult:
         "`get_cache` with cached routes": read_with_cached_routes,
         "`find_prefix` with pins, then `load_prefix`": find_and_load_prefix,
     }
-    rows = [(name, f"{measure_busiest_node_share(read):.0%}") for name, read in readers.items()]
+    rows = []
+    for name, read in readers.items():
+        share = measure_busiest_node_share(read)
+        rows.append((name, f"{share:.0%}"))
+        result.failures += check_ceiling(f"{name}, the busiest node's share", share, SHARE_MAX)
     result.tables.append(
         Table(
             f"Reads after {WARM_UP_S} s of warm-up", ("Reader", "Share of the busiest node"), rows

@@ -10,19 +10,24 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import cache
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from benchmarks.engine_load import Measurement, Workload
 from benchmarks.peers import ROOT, NotInstalledError
 from tests.compatibility.releases import COMMITS
 
 VERSION = next(iter(COMMITS))
-_PROGRAM = """
+_PREAMBLE = """
 import json, os, sys
 import pinfold
-from benchmarks.engine_load import Workload, start_engines
 
 assert pinfold.__file__.startswith(os.getcwd()), pinfold.__file__
-system, workload, percents, seconds = json.loads(sys.argv[1])
+request = json.loads(sys.argv[1])
+"""
+_MIXES_PROGRAM = """
+from benchmarks.engine_load import Workload, start_engines
+
+system, workload, percents, seconds = request
 with start_engines(system, Workload(*workload)) as engines:
     results = [engines.measure_mix(percent, seconds) for percent in percents]
 print(json.dumps([[each.throughput, each.counts] for each in results]))
@@ -44,14 +49,19 @@ def find_released_tree() -> str:
     return os.path.realpath(_extract_release().name)
 
 
+def run_in_tree(tree: str, program: str, request: object) -> Any:
+    """Run a program with the code of `tree`. It reads `request`, and prints its result as JSON."""
+    command = [sys.executable, "-c", _PREAMBLE + program, json.dumps(request)]
+    output = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": tree})
+    return json.loads(output)
+
+
 def measure_released_mixes(
     system: str, workload: Workload, percents: Sequence[int], seconds: float
 ) -> list[Measurement]:
     tree = find_released_tree()
     request = [system, [workload.size, workload.capacity, workload.run], percents, seconds]
-    command = [sys.executable, "-c", _PROGRAM, json.dumps(request)]
-    output = subprocess.check_output(command, cwd=tree, env=os.environ | {"PYTHONPATH": tree})
     return [
         Measurement(workload.size, throughput, Counter(counts), Counter())
-        for throughput, counts in json.loads(output)
+        for throughput, counts in run_in_tree(tree, _MIXES_PROGRAM, request)
     ]

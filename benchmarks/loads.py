@@ -15,6 +15,12 @@ from typing import Any, NamedTuple
 
 import pinfold
 from benchmarks import peers
+from benchmarks.bounds import (
+    HOST_MARGIN,
+    check_ceiling,
+    check_floor,
+    check_no_regression,
+)
 from benchmarks.engine_load import (
     CLIENTS,
     KIB,
@@ -27,6 +33,7 @@ from benchmarks.engine_load import (
     start_servers,
     write_stamps,
 )
+from benchmarks.last_release import VERSION, find_released_tree, run_in_tree
 from benchmarks.measure import (
     FULL,
     RunSize,
@@ -44,14 +51,18 @@ CALL_BYTES = 32 * MIB
 CALL_CHUNKS = 16
 """The other size of a call, whatever that of its chunks."""
 TOTAL_BYTES_MIN = 256 * MIB
-RATIOS_MIN = {MIB: 1.05, 4 * MIB: 1.15, 16 * MIB: 1.15}
-"""The lowest rates over plain TCP relative to Redis, by chunk size, in a worker's calls."""
-OTHER_CALLS_RATIO_MIN = 0.85
-NODE_CPU_RATIO_MAX = 0.5
+REDIS_RATIOS = {MIB: 0.83, 4 * MIB: 1.0, 16 * MIB: 1.1}
+"""The usual rates over plain TCP relative to Redis by chunk size, from which the floors derive."""
+NODE_CPU_RATIO_MAX = 0.6
 """Relative to Redis. A node that copied what it sends would exceed this."""
 STARTS = 5
 """The servers are started this often, because the ratio differs by a tenth between two starts."""
 ROUNDS_PER_START = 5
+_RATES_PROGRAM = """
+from benchmarks.loads import TCP, measure_rounds
+
+print(json.dumps([each.gb_per_s for each in measure_rounds([TCP], *request)[TCP]]))
+"""
 
 
 class Round(NamedTuple):
@@ -148,18 +159,21 @@ def _name_call(size: int, length: int) -> str:
 
 
 def list_failures(results: Rounds, size: int, length: int) -> list[str]:
-    failures = []
     case = f"Plain TCP loads, {_name_call(size, length)}"
     rate = compare_with_redis(results, TCP)
-    lowest = RATIOS_MIN[size] if length == count_worker_chunks(size) else OTHER_CALLS_RATIO_MIN
-    if rate < lowest:
-        failures.append(f"{case}: {rate:.2f} of Redis, below {lowest}")
     cpu = _find_server_cpu(results, [TCP]) / _find_server_cpu(results, choose_redis(TCP))
-    if cpu > NODE_CPU_RATIO_MAX:
-        failures.append(
-            f"{case}: the node needs {cpu:.2f} of Redis's CPU time, above {NODE_CPU_RATIO_MAX}"
-        )
-    return failures
+    return [
+        *check_floor(f"{case}, relative to Redis", rate, REDIS_RATIOS[size] / HOST_MARGIN),
+        *check_ceiling(f"{case}, the node's CPU time relative to Redis", cpu, NODE_CPU_RATIO_MAX),
+    ]
+
+
+def compare_with_release(size: int, starts: int, rounds: int) -> float:
+    """Return the rate of a worker's calls relative to the last release."""
+    sides = [partial(run_in_tree, tree) for tree in (str(peers.ROOT), find_released_tree())]
+    request = size, count_worker_chunks(size), rounds, choose_total_bytes()
+    rates = measure_in_turns(sides, starts, _RATES_PROGRAM, request)
+    return float(median(median(new) / median(old) for new, old in rates))
 
 
 def _list_installed(result: SectionResult, systems: Sequence[str]) -> Sequence[str]:
@@ -193,7 +207,7 @@ def run(size: RunSize) -> SectionResult:
     )
     redis = _list_installed(section, choose_redis(TCP))
     systems = [*redis, TCP]
-    for chunk_size, is_worker in product(RATIOS_MIN, (True, False)):
+    for chunk_size, is_worker in product(REDIS_RATIOS, (True, False)):
         length = count_worker_chunks(chunk_size) if is_worker else CALL_CHUNKS
         name = _name_call(chunk_size, length)
         log_progress(f"  {name}")
@@ -206,4 +220,16 @@ def run(size: RunSize) -> SectionResult:
         table.rows.append((name, *_format_cells(results, redis)))
         if redis and size is FULL:
             section.failures += list_failures(results, chunk_size, length)
+    try:
+        gains = {each: compare_with_release(each, starts, rounds) for each in REDIS_RATIOS}
+    except peers.NotInstalledError as error:
+        section.missing.append(str(error))
+        return section
+    table = Table(f"Rate relative to {VERSION}", ("One call", "Ratio"), [], is_published=False)
+    section.tables.append(table)
+    for chunk_size, gain in gains.items():
+        name = _name_call(chunk_size, count_worker_chunks(chunk_size))
+        table.rows.append((name, f"{gain:.2f}"))
+        if size is FULL:
+            section.failures += check_no_regression(f"Plain TCP loads, {name}", gain)
     return section

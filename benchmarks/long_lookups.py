@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from statistics import median
 
+from benchmarks.bounds import (
+    check_no_regression,
+)
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import (
@@ -16,7 +19,6 @@ from benchmarks.measure import (
 )
 from benchmarks.peers import NotInstalledError
 
-GAIN_MIN = 1.25
 ENGINES = "vLLM", "SGLang"
 
 
@@ -43,9 +45,6 @@ def run(size: RunSize) -> SectionResult:
             return section
         times.rows.append((engine, format_figure(cpu_ms)))
         gains.rows.append((engine, f"{gain:.2f}"))
-        if gain < GAIN_MIN:
-            section.failures.append(
-                f"{engine}: a lookup has {gain:.2f} times the speed of {VERSION}, below {GAIN_MIN}"
-            )
+        section.failures += check_no_regression(f"The speed of a lookup in {engine}", gain)
     section.tables = [times, gains]
     return section

@@ -10,7 +10,7 @@ from __future__ import annotations
 import platform
 import sys
 import sysconfig
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from statistics import median
 from time import perf_counter, perf_counter_ns
@@ -140,7 +140,7 @@ class SectionResult:
     tables: list[Table] = field(factory=list)
     missing: list[str] = field(factory=list)
     failures: list[str] = field(factory=list)
-    """The results that make the run exit with 1."""
+    """The results that have missed their bounds."""
 
     def to_json(self) -> dict[str, Any]:
         tables = [
@@ -175,6 +175,17 @@ def format_figure(value: float) -> str:
 
 def log_progress(message: str) -> None:
     print(message, file=sys.stderr, flush=True)
+
+
+def report_problems(results: Iterable[SectionResult]) -> int:
+    """Log what keeps a run from passing, and return its exit code."""
+    problems = []
+    for result in results:
+        problems += [f"out of bounds: {failure}" for failure in result.failures]
+        problems += [f"not measured: {hint}" for hint in result.missing]
+    for problem in problems:
+        log_progress(problem)
+    return int(bool(problems))
 
 
 def measure_in_turns(

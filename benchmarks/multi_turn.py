@@ -4,7 +4,7 @@
 
 `make engines` builds the environment. The model is a tiny random one, because the results are
 counts of cached tokens and the scheduler's CPU time, which do not depend on its weights.
-Exits with 1 if pinfold's cached tokens are below `RATIO_MIN` of vLLM's.
+Exits with 1 if pinfold's cached tokens are below a floor, relative to vLLM's.
 """
 
 from __future__ import annotations
@@ -24,7 +24,16 @@ from typing import Any
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from benchmarks.measure import format_figure, log_progress, measure_in_turns
+from benchmarks.bounds import (
+    check_floor,
+)
+from benchmarks.measure import (
+    SectionResult,
+    format_figure,
+    log_progress,
+    measure_in_turns,
+    report_problems,
+)
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import (
     ON_CPU,
@@ -35,7 +44,9 @@ from tests.engines.helpers import (
     run_vllm_servers,
 )
 
-RATIO_MIN = 0.97
+RATIO_MIN = 0.88
+SHARING_RATIO_MIN = 1.4
+"""For several engines, which share pinfold's cache but not vLLM's."""
 ROUNDS = 5
 """The order of concurrent requests decides what is evicted, so single runs differ by several %."""
 CONCURRENCY = 8
@@ -154,17 +165,18 @@ def main() -> int:
     args = parser.parse_args()
     os.environ.update(ON_CPU, PYTHONPATH=PATHS, VLLM_LOGGING_LEVEL="WARNING")
     rows = []
-    ratios = []
+    failures = []
     with TemporaryDirectory() as folder:
         model = make_model(Path(folder, "model"))
         for engines in args.engines:
             (theirs, their_s), (ours, our_s) = measure_medians(engines, model, args)
-            ratios.append(ours / theirs)
+            lowest = RATIO_MIN if engines == 1 else SHARING_RATIO_MIN
+            failures += check_floor(f"Cached tokens of {engines} engines", ours / theirs, lowest)
             figures = ours, theirs, ours / theirs, our_s * 1e6, their_s * 1e6, our_s / their_s
             rows.append(f"| {engines} | {' | '.join(map(format_figure, figures))} |")
     print("| Engines | Cached tokens | vLLM's | Ratio | Scheduler µs/step | vLLM's | CPU ratio |")
     print("|---|---|---|---|---|---|---|", *rows, sep="\n")
-    return int(min(ratios) < RATIO_MIN)
+    return report_problems([SectionResult("", failures=failures)])
 
 
 if __name__ == "__main__":

@@ -9,6 +9,9 @@ from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from statistics import median
 
+from benchmarks.bounds import (
+    HOST_MARGIN,
+)
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure
 from pinfold import Connection, LocalCache, embed
 from pinfold.backends.checksums import find_fastest_crc32
@@ -20,7 +23,7 @@ POOL_BYTES = 256 * MIB
 WARMUP_ROUNDS = 3
 TIMEOUT_MS = 60_000
 BOUNDED_MIB = 2
-RATIO_MAX = 5.0
+RATIO_MAX = 4.9 * HOST_MARGIN
 
 STORE = "Store a prompt: `store_chain(run=32)`"
 LOAD = "Find a prefix, and load it into buffers"

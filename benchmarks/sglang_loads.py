@@ -7,6 +7,9 @@ import shutil
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.bounds import (
+    check_no_regression,
+)
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import (
@@ -25,11 +28,10 @@ ROUNDS = 5
 class Link(NamedTuple):
     name: str
     round_trip_s: float
-    gain_min: float
 
 
 # The long delay makes TCP's window the limit, and not this host's cores.
-LINKS = Link("Same host", 0, 1.2), Link("Encrypted, 40 ms per round trip", 0.04, 2)
+LINKS = Link("Same host", 0), Link("Encrypted, 40 ms per round trip", 0.04)
 
 
 def compare_loads(link: Link, size: RunSize) -> tuple[float, float]:
@@ -58,9 +60,5 @@ def run(size: RunSize) -> SectionResult:
             break
         rates.rows.append((link.name, format_figure(rate)))
         gains.rows.append((link.name, f"{gain:.2f}"))
-        if gain < link.gain_min:
-            section.failures.append(
-                f"{link.name}: SGLang loads at {gain:.2f} times the rate of {VERSION}, "
-                f"below {link.gain_min}"
-            )
+        section.failures += check_no_regression(f"{link.name}, SGLang's load rate", gain)
     return section

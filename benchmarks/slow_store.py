@@ -22,12 +22,12 @@ from pathlib import Path
 from random import Random
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import pinfold
 from benchmarks import show
 from benchmarks.engine_load import KIB, MIB, get_process_context
-from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress, report_problems
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.testing import ChaosCluster, ClusterOptions
 
@@ -41,9 +41,20 @@ HANG_S = 36
 BURST_CHUNK_BYTES = 128 * KIB
 BURST_BYTES_PER_S = 9_400_000
 """Three 16,384-token prompts of an 8B model and a store of 1.2 GB/s, both divided by 128."""
+DELAYED_RATIO_MIN = 0.35
+WASTED_SHARE_MAX = 0.1
+USED_SHARE_MIN = 0.5
+DELAY_MS_MAX = 100
+HITS_RATIO_MIN = 0.9
 Chain = list[pinfold.Key]
-Row = tuple[str, str, str]
 NAMES = count()
+
+
+class Row(NamedTuple):
+    name: str
+    result: str
+    bound: str = ""
+    is_within_bound: bool = True
 
 
 def make_chain(chunks: int) -> Chain:
@@ -199,16 +210,18 @@ def measure_loads(start: Start) -> Iterator[Row]:
         bench.store_in_bucket(chains)
         loaded, slow_s = bench.load_from_bucket(chains * 2, REQUEST_MS)
         control, fast_s = bench.load_from_bucket(chains * 2, 0)
-    yield (
+    yield Row(
         "Chunks loaded at 30 ms per request: 128 of 2 MiB",
         f"{loaded / 128 / READERS:.1%}",
         "100%",
+        loaded == 128 * READERS,
     )
     slow, fast = loaded / 2 / slow_s / 3, control / 2 / fast_s / 3  # two readers per prompt
-    yield (
+    yield Row(
         "Chunks per second and node at 30 ms, relative to no delay",
         f"{slow / fast:.2f} ({slow:.0f} / {fast:.0f})",
-        "0.7",
+        f"at least {DELAYED_RATIO_MIN}",
+        slow / fast >= DELAYED_RATIO_MIN,
     )
 
 
@@ -218,7 +231,9 @@ def measure_small_loads(start: Start) -> Iterator[Row]:
         bench.store_in_bucket(chains, 256 * KIB)
         loaded, _ = bench.load_from_bucket(chains * 4, REQUEST_MS)
     share = loaded / 1_024 / READERS
-    yield "Chunks loaded at 30 ms per request: 1,024 of 256 KiB", f"{share:.1%}", "100%"
+    yield Row(
+        "Chunks loaded at 30 ms per request: 1,024 of 256 KiB", f"{share:.1%}", "100%", share == 1
+    )
 
 
 def load_like_a_worker(endpoint: str, chain: Chain) -> bool:
@@ -242,11 +257,11 @@ def measure_burst(start: Start) -> Iterator[Row]:
             loaded[length] = sum(
                 bench.pool.map(partial(load_like_a_worker, bench.endpoint), chains)
             )
-    assert loaded[RECOMMENDED_RUN] >= loaded[1] > 0, loaded
-    yield (
+    yield Row(
         "Concurrent prompts that load from a slow store, without / with runs",
         f"{loaded[1]} / {loaded[RECOMMENDED_RUN]}",
-        "3 / 3",
+        "at least 1, and no fewer with runs",
+        loaded[RECOMMENDED_RUN] >= loaded[1] > 0,
     )
 
 
@@ -274,9 +289,11 @@ def measure_spills(start: Start, seconds: int = 20) -> Iterator[Row]:
         usable = count_stored(True)
         kept = stored / bench.read_counter("moves_committed")
     name = f"Unreachable share of a store {achieved / STORE_CHUNKS_PER_S:.1f} times too slow"
-    yield name, f"{1 - usable / stored:.1%}", "5%"
-    yield "Share of its bandwidth that spills use", f"{used:.0%}", "70%"
-    yield "Share of the spilled chunks that are kept", f"{kept:.0%}", ""
+    wasted = 1 - usable / stored
+    yield Row(name, f"{wasted:.1%}", f"at most {WASTED_SHARE_MAX:.0%}", wasted <= WASTED_SHARE_MAX)
+    name = "Share of its bandwidth that spills use"
+    yield Row(name, f"{used:.0%}", f"at least {USED_SHARE_MIN:.0%}", used >= USED_SHARE_MIN)
+    yield Row("Share of the spilled chunks that are kept", f"{kept:.0%}")
 
 
 def measure_hang(start: Start) -> Iterator[Row]:
@@ -303,12 +320,14 @@ def measure_hang(start: Start) -> Iterator[Row]:
     late = [each for each in requests if each[0] >= since]
     assert median(hits for _, _, hits in late) == 4
     hung, healthy = (quantiles([each[1] for each in run], n=100) for run in (late, control))
-    yield (
+    median_ms, p99_ms = (1e3 * (hung[at] - healthy[at]) for at in (49, 98))
+    yield Row(
         "Delay that a hung bucket adds after two leases, median / p99",
-        " / ".join(f"{1e3 * (hung[at] - healthy[at]):.0f} ms" for at in (49, 98)),
-        "100 ms",
+        f"{median_ms:.0f} ms / {p99_ms:.0f} ms",
+        f"a median of at most {DELAY_MS_MAX} ms",
+        median_ms <= DELAY_MS_MAX,
     )
-    yield f"Puts that fail in a hang of {HANG_S} s", f"{failed} of {puts}", "0"
+    yield Row(f"Puts that fail in a hang of {HANG_S} s", f"{failed} of {puts}", "0", not failed)
 
 
 def measure_hits(start: Start) -> Iterator[Row]:
@@ -323,10 +342,11 @@ def measure_hits(start: Start) -> Iterator[Row]:
             bench.fill_nodes()
             hits = sum(bench.pool.map(partial(serve_request, bench.endpoint), requests))
             rates.append(hits / 8 / len(requests))
-    yield (
+    yield Row(
         "Usable hit rate with a slow store, relative to none",
         f"{rates[0] / rates[1]:.2f} ({rates[0]:.0%} / {rates[1]:.0%})",
-        "0.98",
+        f"at least {HITS_RATIO_MIN}",
+        rates[0] / rates[1] >= HITS_RATIO_MIN,
     )
 
 
@@ -348,7 +368,7 @@ def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> Se
     if shutil.which("weed") is None:
         result.missing.append("SeaweedFS is missing: install it, with `weed` on PATH")
         return result
-    rows: list[tuple[Any, ...]] = []
+    rows: list[Row] = []
     with (
         TemporaryDirectory() as folder,
         import_module("tests.support.seaweed").run_seaweed(Path(folder)),
@@ -358,18 +378,26 @@ def run(_size: RunSize | None, names: Sequence[str] = tuple(MEASUREMENTS)) -> Se
             began = time.monotonic()
             rows += (measured := list(MEASUREMENTS[name](start)))
             log_progress(
-                f"  {name}: {[row[1] for row in measured]}, {time.monotonic() - began:.0f} s"
+                f"  {name}: {[row.result for row in measured]}, {time.monotonic() - began:.0f} s"
             )
-    result.tables.append(Table("Slow storage", ("Measurement", "Result", "Expected"), rows))
+    cells = [(row.name, row.result, row.bound) for row in rows]
+    result.tables.append(Table("Slow storage", ("Measurement", "Result", "Bound"), cells))
+    result.failures = [
+        f"{row.name}: {row.result} instead of {row.bound}"
+        for row in rows
+        if not row.is_within_bound
+    ]
     return result
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser("benchmarks.slow_store", description=__doc__)
     parser.add_argument("names", nargs="+", choices=MEASUREMENTS)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers first
-    print(*show.format_markdown("slow_store", run(None, parser.parse_args().names)), sep="\n")
+    result = run(None, parser.parse_args().names)
+    print(*show.format_markdown("slow_store", result), sep="\n")
+    return report_problems([result])
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main())

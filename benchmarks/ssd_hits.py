@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from statistics import median
 
+from benchmarks.bounds import (
+    check_ceiling,
+    check_no_regression,
+)
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, measure_in_turns
 from benchmarks.peers import NotInstalledError
 
-CPU_RATIO_MAX = 0.6
-RATE_RATIO_MIN = 0.9
 DISK_READS_MAX = 1.05
 FIGURES = {
     "gb_per_s": "GB/s",
@@ -41,12 +43,11 @@ def run(size: RunSize) -> SectionResult:
             f"Relative to {VERSION}", ("Figure", "Ratio"), _format_rows(ratios), is_published=False
         ),
     ]
-    if ratios["cpu_s_per_gb"] > CPU_RATIO_MAX:
-        section.failures.append(f"an SSD hit takes over {CPU_RATIO_MAX} of {VERSION}'s CPU time")
-    if ratios["gb_per_s"] < RATE_RATIO_MIN:
-        section.failures.append(f"an SSD hit has less than {RATE_RATIO_MIN} of {VERSION}'s rate")
-    if figures["disk_reads"] > DISK_READS_MAX:
-        section.failures.append("an SSD hit reads bytes from the disk twice")
+    section.failures = [
+        *check_no_regression("An SSD hit's bytes per CPU second", 1 / ratios["cpu_s_per_gb"]),
+        *check_no_regression("An SSD hit's rate", ratios["gb_per_s"]),
+        *check_ceiling(FIGURES["disk_reads"], figures["disk_reads"], DISK_READS_MAX),
+    ]
     return section
 
 

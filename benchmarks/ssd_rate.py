@@ -23,6 +23,11 @@ from typing import Any
 from attrs import define
 
 import pinfold
+from benchmarks.bounds import (
+    HOST_MARGIN,
+    check_ceiling,
+    check_floor,
+)
 from benchmarks.engine_load import (
     ENGINES,
     MIB,
@@ -38,8 +43,12 @@ from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figur
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-RATIO_MIN = 0.7
+RATIO_MIN = 1.2 / HOST_MARGIN
 """A full run fails below this share of fio's rate."""
+STORE_WRITES = "Written per byte stored"
+LOAD_WRITES = "Written per byte loaded, full node"
+LOAD_READS = "Read per byte loaded, cold"
+AMPLIFICATION_MAX = {STORE_WRITES: 1.2, LOAD_WRITES: 0.2, LOAD_READS: 1.5}
 CHAIN_CHUNKS = 4
 DRAM_CHUNKS = 16
 SSD_CHUNKS = 112
@@ -181,10 +190,16 @@ def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:
         ("Write", *format_rates(write_rates, [write for write, _ in fio])),
     ]
     amplification = {
-        "Written per byte stored": [each.written / each.moved for each in stores],
-        "Written per byte loaded, full node": [each.written / each.moved for each in full_loads],
-        "Read per byte loaded, cold": [each.read / each.moved for each in cold_loads],
+        STORE_WRITES: [each.written / each.moved for each in stores],
+        LOAD_WRITES: [each.written / each.moved for each in full_loads],
+        LOAD_READS: [each.read / each.moved for each in cold_loads],
     }
+    failures = []
+    if has_fio:
+        for operation, *_, ratio in rates:
+            failures += check_floor(f"{operation}, relative to fio", float(ratio), RATIO_MIN)
+    for name, values in amplification.items():
+        failures += check_ceiling(name, median(values), AMPLIFICATION_MAX[name])
     return SectionResult(
         f"Chunks of {chunk_size / MIB:g} MiB, two threads on the node's host, "
         f"{DRAM_CHUNKS * chunk_size // MIB} MiB of DRAM and {SSD_CHUNKS * chunk_size // MIB:,} MiB "
@@ -202,9 +217,5 @@ def run(size: RunSize, chunk_size: int = 16 * MIB) -> SectionResult:
             ),
         ],
         missing=[] if has_fio else ["fio is missing: on Debian, apt install fio"],
-        failures=[
-            f"{operation}: {ratio} of fio, below {RATIO_MIN}"
-            for operation, *_, ratio in rates
-            if size is FULL and has_fio and float(ratio) < RATIO_MIN
-        ],
+        failures=failures if size is FULL else [],
     )

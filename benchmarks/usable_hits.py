@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from benchmarks import peers, workloads
+from benchmarks.bounds import (
+    check_floor,
+)
 from benchmarks.engine_cluster import ENGINE, EngineCluster
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
@@ -22,6 +25,20 @@ from pinfold.workloads.plan.cache_model import (
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
 FAULT_REQUESTS = 600
 """Enough requests to replace the contents of a 5,000-block cache twice."""
+
+# The usual results. They are the same on every host, so the margin is only for their rounding and
+# for changes that reorder a few evictions.
+USUAL_SHARE_MIN = 0.97
+HIT_RATES = {2_000: 0.108, 5_000: 0.164, 10_000: 0.242}
+UNEQUAL_NODES = {(8, 4, 2, 1): 1.02, (8, 1): 0.98}
+USABLE_AFTER_LOSS = 0.74
+KEPT_BY_DRAIN = 1.0
+LRU_RATIOS = {
+    "Conversation": (1.59, 1.85, 1.34, 1.08, 1.03, 1.00),
+    "Synthetic": (1.09, 1.04, 1.03, 1.02, 1.00, 1.00),
+    "Zipf": (1.78, 1.54, 1.29, 1.14, 1.03, 1.00),
+    "Shifting": (1.20, 1.00, 0.99, 1.00, 1.00, 1.00),
+}
 
 
 def build_cluster(capacity: int, shares: Sequence[int]) -> EngineCluster:
@@ -79,14 +96,13 @@ def measure_blocks_surviving_faults(chains: workloads.Chains) -> tuple[float, fl
     return after_loss, count_usable_blocks(hot) / before
 
 
-def compare_with_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
+def compare_with_lru(chains: workloads.Chains) -> list[float]:
     ids = list(map(make_group_ids, chains))
-    ratios = [
+    return [
         sum(simulate_prefix_hit_lengths(ids, size, run=RECOMMENDED_RUN))
         / sum(simulate_ideal_lru(ids, size))
         for size in CAPACITIES
     ]
-    return name, *(f"{ratio:.2f}" for ratio in ratios)
 
 
 def run(_size: RunSize) -> SectionResult:
@@ -102,20 +118,28 @@ def run(_size: RunSize) -> SectionResult:
     except peers.NotInstalledError as error:
         result.missing.append(str(error))
         return result
+
+    def check(name: str, value: float, usual: float) -> None:
+        result.failures += check_floor(name, value, usual * USUAL_SHARE_MIN)
+
     common, kept = measure_blocks_surviving_faults(conversation[:FAULT_REQUESTS])
     distinct, _ = measure_blocks_surviving_faults(
         [chain[1:] for chain in conversation[:FAULT_REQUESTS]]
     )
-    unequal = {
-        ":".join(map(str, shares)): measure_hit_rate(conversation, 5_000, shares)
-        for shares in ((8, 4, 2, 1), (8, 1))
-    }
-    rates = {size: measure_hit_rate(conversation, size) for size in (2_000, 5_000, 10_000)}
-    rows = [(f"Usable hits, {size:,} blocks", f"{rate:.1%}") for size, rate in rates.items()]
-    rows += [
-        (f"Nodes sized {name}, relative to one node", f"{rate / rates[5_000]:.2f}")
-        for name, rate in unequal.items()
-    ]
+    check("Usable after a loss, with a common head", common, USABLE_AFTER_LOSS)
+    check("Usable after a loss, without a common head", distinct, USABLE_AFTER_LOSS)
+    check("Hot blocks kept by a drain", kept, KEPT_BY_DRAIN)
+    rows = []
+    rates = {size: measure_hit_rate(conversation, size) for size in HIT_RATES}
+    for size, rate in rates.items():
+        name = f"Usable hits, {size:,} blocks"
+        rows.append((name, f"{rate:.1%}"))
+        check(name, rate, HIT_RATES[size])
+    for shares, usual in UNEQUAL_NODES.items():
+        name = f"Nodes sized {':'.join(map(str, shares))}, relative to one node"
+        ratio = measure_hit_rate(conversation, 5_000, shares) / rates[5_000]
+        rows.append((name, f"{ratio:.2f}"))
+        check(name, ratio, usual)
     rows.append(
         (
             "Usable after losing one node of four, with / without a common head",
@@ -135,7 +159,11 @@ def run(_size: RunSize) -> SectionResult:
     }
     title = "Hits relative to exact LRU, in the model of `pinfold plan`"
     head = ("Blocks", *(f"{size:,}" for size in CAPACITIES))
-    result.tables.append(
-        Table(title, head, [compare_with_lru(*stream) for stream in streams.items()])
-    )
+    table = Table(title, head, [])
+    for name, chains in streams.items():
+        ratios = compare_with_lru(chains)
+        table.rows.append((name, *(f"{ratio:.2f}" for ratio in ratios)))
+        for size, ratio, usual in zip(CAPACITIES, ratios, LRU_RATIOS[name], strict=True):
+            check(f"{name}, {size:,} blocks, relative to LRU", ratio, usual)
+    result.tables.append(table)
     return result

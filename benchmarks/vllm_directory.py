@@ -2,7 +2,7 @@
 
     build/engines/bin/python -m benchmarks.vllm_directory fleet
 
-It prints the table for sizing a fleet.
+It prints the table for sizing a fleet, and exits with 1 if a cost is far above its usual value.
 
 vLLM's real scheduler and a worker per rank run without a model. So that agent prompts fit into one
 host, shards and the limits in bytes are divided by `SCALE`, which keeps the number of messages.
@@ -18,8 +18,11 @@ from statistics import median
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
+from benchmarks.bounds import (
+    check_ceiling,
+)
 from benchmarks.engine_load import read_cpu_us
-from benchmarks.measure import format_figure, log_progress
+from benchmarks.measure import SectionResult, format_figure, log_progress, report_problems
 from pinfold.engines.transfer import loads
 from pinfold.engines.vllm import worker
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -63,18 +66,21 @@ class Case(NamedTuple):
         return TOKEN_BYTES[self.model] * self.chunk_tokens // self.shards
 
 
-FLEET: Final = (
-    Case(CHAT, "8B", 1),
-    Case(CHAT, "8B", 2),
-    Case(CHAT, "8B", 8),
-    Case(CHAT, "8B", 8, chunk_tokens=64),
-    Case(CHAT, "70B", 4),
-    Case(CHAT, "70B", 8),
-    Case(CHAT, "70B", 8, chunk_tokens=1_024),
-    Case(AGENT, "8B", 1),
-    Case(AGENT, "70B", 8),
-    Case(AGENT, "70B", 8, chunk_tokens=1_024),
-)
+FLEET: Final = {
+    Case(CHAT, "8B", 1): 1.9,
+    Case(CHAT, "8B", 2): 3.6,
+    Case(CHAT, "8B", 8): 8.4,
+    Case(CHAT, "8B", 8, chunk_tokens=64): 18,
+    Case(CHAT, "70B", 4): 6.2,
+    Case(CHAT, "70B", 8): 10,
+    Case(CHAT, "70B", 8, chunk_tokens=1_024): 8.6,
+    Case(AGENT, "8B", 1): 3.9,
+    Case(AGENT, "70B", 8): 18,
+    Case(AGENT, "70B", 8, chunk_tokens=1_024): 10,
+}
+"""The usual µs per new token."""
+SLOWDOWN_MAX: Final = 2.5
+"""The costs are times and not ratios, so their margin must also cover a slower CPU or Python."""
 
 
 @patch.object(loads, "BATCH_BYTES_MIN", loads.BATCH_BYTES_MIN // SCALE)
@@ -113,10 +119,12 @@ def measure_conversation_us(case: Case) -> float:
     raise RuntimeError(f"only {len(costs_us)} of {ATTEMPTS} conversations got all their hits")
 
 
-def print_fleet_table() -> None:
+def print_fleet_table() -> list[str]:
+    """Measure and print each case, and return the failures."""
+    failures = []
     print("| Prompts | Model | Shards | Tokens per chunk | µs per new token | GPUs |")
     print("|---|---|--:|--:|--:|--:|")
-    for case in FLEET:
+    for case, usual_us in FLEET.items():
         new_chunks = sum(tokens // case.chunk_tokens for tokens in case.workload.turn_tokens)
         token_us = measure_conversation_us(case) / (new_chunks * case.chunk_tokens)
         gpus = CPU_BUDGET_US / token_us / TOKENS_PER_GPU_S
@@ -125,16 +133,18 @@ def print_fleet_table() -> None:
             f"| {format_figure(token_us)} | {format_figure(gpus)} |",
             flush=True,
         )
+        failures += check_ceiling(f"µs per new token of {case}", token_us, usual_us * SLOWDOWN_MAX)
+    return failures
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("part", nargs="?", choices=["fleet"])
     parser.parse_args()
-    print_fleet_table()
+    return report_problems([SectionResult("", failures=print_fleet_table())])
 
 
 if __name__ == "__main__":
-    main()
+    raise SystemExit(main())

@@ -8,21 +8,27 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
+from benchmarks import __main__ as command
 from benchmarks import (
     busy_engine,
     engine_load,
     full_cache,
     growth,
+    hot_chain,
     loads,
     long_hits,
     long_lookups,
     peers,
+    sglang_loads,
     show,
+    ssd_hits,
     ssd_rate,
+    usable_hits,
 )
 from benchmarks.measure import (
     MeasuredSystem,
@@ -118,8 +124,8 @@ def test_full_cache_compares_with_the_faster_redis_client_of_each_round() -> Non
 
 
 @pytest.mark.parametrize(("rate", "failures"), [(84, 1), (86, 0)])
-def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
-    rates = {"tcp": rate, "tcp" + full_cache.RELEASED: 100} | dict.fromkeys(full_cache.REDIS, 900)
+def test_full_cache_fails_for_a_regression_but_not_for_losing(rate, failures) -> None:
+    rates = {"tcp": rate, "tcp" + full_cache.RELEASED: 100} | dict.fromkeys(full_cache.REDIS, 150)
     runs = {
         (system, 2 << 20, 80): [engine_load.Measurement(1, each, Counter(), Counter())]
         for system, each in rates.items()
@@ -127,8 +133,8 @@ def test_full_cache_fails_only_below_the_last_release(rate, failures) -> None:
     assert len(full_cache.list_failures(runs)) == failures
 
 
-@pytest.mark.parametrize(("rate", "failures"), [(99, 1), (101, 0)])
-def test_encrypted_rates_are_bounded_by_redis_over_tls_alone(rate, failures) -> None:
+@pytest.mark.parametrize(("rate", "failures"), [(69, 1), (81, 0)])
+def test_encrypted_rates_have_floors_against_redis_over_tls_alone(rate, failures) -> None:
     size = 16 << 20
     rates = dict.fromkeys(full_cache.SYSTEMS, 900) | dict.fromkeys(engine_load.REDIS_TLS, 100)
     rates[engine_load.TCP_KEYS] = rate
@@ -183,14 +189,12 @@ def test_loads_benchmark_measures_each_round() -> None:
 @pytest.mark.parametrize(
     ("mib", "chunks", "rate", "cpu", "failures"),
     [
-        (1, 32, 106, 49, 0),
-        (1, 32, 104, 49, 1),
-        (1, 16, 86, 49, 0),
-        (1, 16, 84, 49, 1),
-        (4, 8, 116, 49, 0),
-        (4, 8, 114, 49, 1),
-        (16, 2, 114, 49, 1),
-        (16, 2, 116, 51, 1),
+        (1, 32, 42, 59, 0),
+        (1, 32, 41, 59, 1),
+        (4, 16, 51, 59, 0),
+        (4, 16, 49, 59, 1),
+        (16, 2, 54, 59, 1),
+        (16, 2, 56, 61, 1),
     ],
 )
 def test_loads_benchmark_fails_beyond_its_bounds(mib, chunks, rate, cpu, failures) -> None:
@@ -203,7 +207,7 @@ def test_loads_benchmark_fails_beyond_its_bounds(mib, chunks, rate, cpu, failure
 
 
 @pytest.mark.parametrize(
-    "miss", [{}, {"busy_gain": 0.8}, {"idle_gain": 0.8}, {"load_share": 0.7}, {"store_share": 0.7}]
+    "miss", [{}, {"busy_gain": 0.8}, {"idle_gain": 0.8}, {"load_share": 0.6}, {"store_share": 0.6}]
 )
 def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
     result = busy_engine.Result(1, 0.9, 1, 0.9, 0.8, 0.8)._replace(**miss)
@@ -220,10 +224,65 @@ def test_long_hits_benchmark_fails_below_each_bound(case, gain, miss) -> None:
     assert len(long_hits.list_failures(case, ours._replace(**miss), released)) == len(miss)
 
 
-@pytest.mark.parametrize(("gain", "failures"), [(1.25, 0), (1.24, 2)])
-def test_long_lookups_benchmark_fails_below_its_bound(monkeypatch, gain, failures) -> None:
-    monkeypatch.setattr(long_lookups, "compare_lookups", lambda *_: (50, gain))
-    assert len(long_lookups.run(TINY).failures) == failures
+@pytest.mark.parametrize("speed", [1.0, 0.84])
+@pytest.mark.parametrize("section", [long_lookups, sglang_loads, ssd_hits])
+def test_engine_benchmarks_fail_only_for_a_regression(monkeypatch, section, speed) -> None:
+    def make_probe(speed):
+        hit = {"gb_per_s": speed, "cpu_s_per_gb": 1 / speed, "disk_reads": 1}
+        return lambda *_: {long_lookups: 1 / speed, sglang_loads: speed, ssd_hits: hit}[section]
+
+    probes = make_probe(speed), make_probe(1)
+    monkeypatch.setattr(section, "start_probes", lambda *_: nullcontext(probes))
+    monkeypatch.setattr(sglang_loads, "LINKS", sglang_loads.LINKS[:1] * 2)  # which needs no root
+    assert len(section.run(TINY).failures) == (0 if speed == 1 else 2)
+
+
+@pytest.mark.parametrize(("speed", "failures"), [(1.0, 0), (0.84, 3)])
+def test_loads_benchmark_fails_for_a_regression(monkeypatch, speed, failures) -> None:
+    rounds = dict.fromkeys(engine_load.REDIS, (loads.Round(1, 1),))
+    rounds[engine_load.TCP] = (loads.Round(0.8, 0.3),)
+    monkeypatch.setattr(loads, "measure_rounds", lambda *_: rounds)
+    monkeypatch.setattr(loads, "find_released_tree", lambda: "old")
+    monkeypatch.setattr(loads, "run_in_tree", lambda tree, *_: [1 if tree == "old" else speed])
+    assert len(loads.run(loads.FULL).failures) == failures
+
+
+@pytest.mark.parametrize(("share", "failures"), [(0.26, 0), (0.5, 2)])
+def test_hot_chain_fails_if_two_nodes_serve_it(monkeypatch, share, failures) -> None:
+    monkeypatch.setattr(hot_chain, "measure_busiest_node_share", lambda _: share)
+    assert len(hot_chain.run(TINY).failures) == failures
+
+
+@pytest.mark.parametrize(("share", "failures"), [(1, 0), (0.96, 32)])
+def test_each_figure_of_usable_hits_has_a_floor(monkeypatch, share, failures) -> None:
+    def measure_hit_rate(_chains, size, nodes=None):
+        rate = share * usable_hits.HIT_RATES[size]
+        return rate * share * usable_hits.UNEQUAL_NODES[nodes] if nodes else rate
+
+    ratios = ([share * ratio for ratio in row] for row in usable_hits.LRU_RATIOS.values())
+    surviving = share * usable_hits.USABLE_AFTER_LOSS, share
+    monkeypatch.setattr(peers, "find_trace", str)
+    monkeypatch.setattr(usable_hits.workloads, "load_public_trace", lambda _: [])
+    monkeypatch.setattr(usable_hits, "measure_hit_rate", measure_hit_rate)
+    monkeypatch.setattr(usable_hits, "measure_blocks_surviving_faults", lambda _: surviving)
+    monkeypatch.setattr(usable_hits, "compare_with_lru", lambda _: next(ratios))
+    assert len(usable_hits.run(TINY).failures) == failures
+
+
+@pytest.mark.parametrize(
+    ("problems", "code", "is_written"),
+    [({}, 0, True), ({"failures": ["slow"]}, 1, True), ({"missing": ["no Redis"]}, 1, False)],
+)
+def test_missing_baseline_fails_and_keeps_the_page(
+    monkeypatch, tmp_path, problems, code, is_written
+) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("<!-- loads -->\nearlier ratios\n<!-- end of loads -->\n")
+    monkeypatch.setattr(loads, "run", lambda _: SectionResult("", **problems))
+    monkeypatch.setattr("sys.argv", ["benchmarks", "loads", "--write", str(page)])
+    monkeypatch.setattr(command, "signal", SimpleNamespace(SIGTERM=0, signal=lambda *_: None))
+    assert command.main() == code
+    assert ("earlier ratios" not in page.read_text()) == is_written
 
 
 @pytest.mark.processes
@@ -264,11 +323,18 @@ def test_missing_redis_is_named_with_its_install_command(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fio", "slow"), [((1, 1), []), ((2, 1), ["Write"]), ((1, 2), ["Cold read"])]
+    ("fio", "rewritten", "slow"),
+    [
+        ((1, 1), 0, []),
+        ((2, 1), 0, ["Write"]),
+        ((1, 2), 0, ["Cold read"]),
+        ((1, 1), 1, ["Written per byte loaded"]),
+    ],
 )
-def test_ssd_rate_fails_at_half_the_rate_of_fio(monkeypatch, fio, slow):
+def test_ssd_rate_fails_at_half_of_fio_or_for_rewrites(monkeypatch, fio, rewritten, slow):
+    full_loads = SimpleNamespace(moved=1, written=rewritten)
     transfer = SimpleNamespace(moved=1, written=1, cancelled=0, read=1, seconds=1)
     monkeypatch.setattr(ssd_rate.shutil, "which", lambda name: name)
     monkeypatch.setattr(ssd_rate, "measure_fio", lambda _: fio)
-    monkeypatch.setattr(ssd_rate, "measure_node", lambda _: [transfer] * 3)
-    assert [text.partition(":")[0] for text in ssd_rate.run(ssd_rate.FULL).failures] == slow
+    monkeypatch.setattr(ssd_rate, "measure_node", lambda _: [transfer, transfer, full_loads])
+    assert [text.partition(",")[0] for text in ssd_rate.run(ssd_rate.FULL).failures] == slow
