@@ -7,14 +7,14 @@ import pytest
 from pinfold import AsyncConnection, CallFailed, Connection, Key, Layout, Tier, Worker
 from pinfold.client import chains
 from pinfold.client.advice import Costs
-from pinfold.client.writer import WRITE_WINDOW
 from pinfold.core.client.calls import GetGroup
+from pinfold.core.errors import Refusal
 from pinfold.core.ids import group_id
 from pinfold.verify.simulator.calls.cluster import VirtualCluster
 from pinfold.verify.simulator.config import Rng
 from tests.support.awaiting import AsyncioType, BlockingType
 
-BLOCKS = [b"block"] * (WRITE_WINDOW + 2)
+BLOCKS = [b"block"] * 3
 *CACHED, NEW, NEWER = KEYS = [Key("t", "m", "1", Layout(), name, len(BLOCKS)) for name in "abcde"]
 TWINS = [
     name
@@ -78,7 +78,8 @@ def finish_call(method, result):
 def record_call(connection_type, method, parameters, silent):
     """Return a call's operations with their timeouts, its result, its buffers and its duration."""
     cluster = VirtualCluster(Rng(1))
-    cluster.connect("b").store_chain(CACHED, [BLOCKS] * len(CACHED), node="n1")
+    stored = cluster.connect("b").store_chain(CACHED, [BLOCKS] * len(CACHED), node="n1")
+    assert all(done.created for done in stored)
     cache = connection_type.connect_virtual(cluster, "a")
     for server in cluster.members:
         if server.startswith(silent):
@@ -101,6 +102,7 @@ def record_call(connection_type, method, parameters, silent):
     results = result if isinstance(result, list) else [result]
     results = [each.refusal if isinstance(each, CallFailed) else each for each in results]
     assert submitted
+    assert silent or not isinstance(results[0], Refusal)
     return submitted, results, arguments["buffers"], cluster.now - started
 
 
