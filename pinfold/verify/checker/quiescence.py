@@ -13,11 +13,12 @@ from pinfold.core.audit import find_unfinished_work
 from pinfold.core.directory.records.ledger import choose_node_to_maintain_store
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.ids import NodeName, Role
+from pinfold.core.ids import GroupId, NodeName, Role
 from pinfold.core.reports import Condition
 from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
+from pinfold.verify.checker.scripted_client import parse_script
 from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.reference import Reference
 from pinfold.verify.reference.view import list_readable
@@ -37,9 +38,7 @@ def find_pending_work(
     state = directory.machine.state
     if state.halted:
         return state.halted
-    if participants.file.restored and not all(
-        spec.group in state.groups for spec in participants.specs if not spec.members
-    ):
+    if participants.file.restored and not all(map(state.groups.get, _list_survivors(participants))):
         return "a group has no record although its data survived"
     reason = _find_pending_in_directory(state)
     if participants.file.background and directory.reference:
@@ -51,6 +50,24 @@ def find_pending_work(
     except InvariantViolation as unmet:
         reason = reason or str(unmet)
     return reason or _find_pending_in_stores(participants, state, store)
+
+
+def _list_survivors(participants: Participants) -> list[GroupId]:
+    """Return the groups that a restore must bring back.
+
+    A new write replaces its group's surviving copies at once, and may then be aborted.
+    """
+    file = participants.file
+    places = [*participants.nodes, *participants.stores]
+    rewritten = {
+        instruction.group
+        for _, lines in file.clients
+        for line in parse_script(file.name, lines, participants.groups, places)
+        for instruction in line
+        if instruction.verb == "write"
+    }
+    named = zip(participants.groups, participants.specs, strict=True)
+    return [spec.group for name, spec in named if not spec.members and name not in rewritten]
 
 
 def _find_pending_in_directory(state: DirectoryState) -> str:
