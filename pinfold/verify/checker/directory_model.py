@@ -322,6 +322,10 @@ def iter_directory_actions(
         yield timer(label, trigger, partial(_expire_copy_deadline, group, copy_id))
     for session in state.admission.deferred:
         yield timer(("wait over", session), ANY_TIME, partial(_expire_deferred_command, session))
+    if any(group.move_after > state.meta.clock_ms for group in state.groups.values()):
+        yield DirectoryAction(
+            ("due", "backoff over"), WHEN_IDLE, partial(_end_backoffs, participants, model)
+        )
     # While deletions are pending, only the timer "repair" resends them, which bounds their numbers.
     if participants.file.background and not state.unfreed:
         yield DirectoryAction(
@@ -373,6 +377,24 @@ def _run_background_work(participants: Participants, model: DirectoryModel) -> D
     # A repair waits for an absent copy for a multiple of the lease.
     config = evolve(model.machine.config, node_lease_ms=0)
     return step_directory(participants, model, Tick(), Directory(config, state))
+
+
+def _end_backoffs(participants: Participants, model: DirectoryModel) -> DirectoryResult:
+    """Let every group move again, and run the repair pass that resumes a paused drain."""
+    assert model.machine is not None
+    advanced = model.machine.copy()
+    state = advanced.state
+    for group in list(state.groups.values()):
+        state.groups[group.id] = evolve(group, move_after=0)
+    _expire_repair_timer(state)
+    # The clock stands still, so the stored times have to change as well.
+    stored = model.tables.get("groups", {})
+    groups = {
+        key: evolve(record, group=evolve(record.group, move_after=0))
+        for key, record in stored.items()
+    }
+    aged = evolve(model, tables=model.tables | {"groups": groups})
+    return step_directory(participants, aged, Tick(), advanced)
 
 
 def _expire_session(session: SessionId, state: DirectoryState) -> None:

@@ -43,7 +43,7 @@ WORDS: Final = {
     StepKind.CALL: ("call",),
     StepKind.TIMEOUT: (
         *("times out", "again", "gives up"),
-        *("deadline", "wait over", "ask again", "release again"),
+        *("deadline", "wait over", "ask again", "release again", "backoff over"),
     ),
 }
 KIND_OF_WORD: Final = {word: kind for kind, words in WORDS.items() for word in words}
