@@ -170,7 +170,8 @@ def run_check_command(
 
     MODULE:NAME checks your own machine instead. MODULE is a module or a .py file that defines
     `invariants`. NAME is a `transitions.Machine`, or the initial state for its `successors`.
-    A WORLD.toml file is code too: its expressions are evaluated.
+    A WORLD.toml file is code too: its expressions are evaluated. A script line that never takes
+    effect gets a warning, or exit code 1 in one of pinfold's own worlds.
 
     Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
     11 deadlock, 12 invariant violated, 13 quiescence or goal unreachable.
@@ -207,6 +208,7 @@ def run_check_command(
         _print_progress(
             cli,
             *checker.format_counterexample(checked),
+            *checker.format_dead_lines(checked),
             checker.format_result(checked) + (" (saved from an earlier run)" if is_saved else ""),
         )
 

@@ -8,7 +8,7 @@ import pytest
 from pinfold.cli import main
 
 ROOT = Path(__file__).resolve().parents[2]
-CHECK = ["check", "--world", "drain_shipped", "--world", "reader_dies", "--json"]
+CHECK = ["check", "--world", "held_group", "--world", "reader_dies", "--json"]
 
 
 def is_listed(report, file, text):

@@ -1,8 +1,8 @@
 """The implementation of `pinfold check`: explore worlds, and report each verdict with its bounds.
 
 The exit code is that of the worst verdict: 0 passed, 3 a limit ended the search early, 11 deadlock,
-12 invariant violation, 13 quiescence is unreachable. A mutant is expected to cause a violation, and
-the exit code is then the same as for any other violation.
+12 invariant violation, 13 quiescence is unreachable, 1 one of pinfold's own worlds has a dead line.
+A mutant is expected to cause a violation, and the exit code is then the same as for any other one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
 
-from attrs import asdict, define
+from attrs import Factory, asdict, define
 
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import Role, State
@@ -34,6 +34,7 @@ MUTANT_STATES_MAX = 20_000
 SEVERITY = (
     CheckOutcome.FINE,
     CheckOutcome.INCOMPLETE,
+    CheckOutcome.VACUOUS,
     CheckOutcome.DEADLOCK,
     CheckOutcome.LIVENESS,
     CheckOutcome.SAFETY,
@@ -81,6 +82,8 @@ class WorldResult:
     events_taken: list[str]
     topics: list[str]
     """The names of the behaviors in `TOPICS`, such as message loss, that occurred in the search."""
+    dead_lines: list[str] = Factory(list[str])
+    """The script lines that took effect in no execution. Empty unless the search is complete."""
 
 
 def check_world(
@@ -161,7 +164,19 @@ def _build_result(
         result.json_lines = counterexample.format_json_lines(world.participants, search_result)
         result.mermaid = counterexample.format_mermaid(world.participants, search_result)
         result.itf = counterexample.build_itf_trace(world, search_result)
+    if search_result.outcome is CheckOutcome.FINE:
+        result.dead_lines = world.describe_dead_lines()
+    # A mutant that only disables a line has violated no rule, so it must not count as killed.
+    if result.dead_lines and file.is_bundled and not mutant:
+        result.outcome = CheckOutcome.VACUOUS.name
+        result.code = int(CheckOutcome.VACUOUS)
+        result.what = "; ".join(result.dead_lines)
     return result
+
+
+def format_dead_lines(result: WorldResult) -> list[str]:
+    level = "error" if result.code == CheckOutcome.VACUOUS else "warning"
+    return [f"{level}: {result.world}: {line}" for line in result.dead_lines]
 
 
 def format_budgets(result: WorldResult) -> str:

@@ -3,7 +3,8 @@
 Every feature acts on the group `g`, the first chunk of a chain, which the setup stores on `n1`.
 In a feature's lines, `?REASON` is a refusal that the call may get only if the world's fault, or a
 feature that has already started, `causes` it. Any fault also excuses `??REASON`, which follows from
-the failure of the feature's own write or transfer.
+the failure of the feature's own write or transfer. `!REASON` is a refusal that the world is meant to
+provoke, so a call may always get it. `!?REASON` is one if a started feature causes it.
 """
 
 from __future__ import annotations
@@ -37,18 +38,23 @@ class Feature:
     finish: tuple[str, ...] = ()
     """The lines that run after both features have started."""
     causes: str = ""
-    """The refusals that later calls may get because of this feature; `?REASON` after a fault."""
+    """The refusals that later calls may get because of this feature.
+
+    They get `?REASON` only after a fault, and may always get `!REASON`.
+    """
     groups: dict[str, str] = Factory(dict[str, str])
     """The groups besides `g`, and where the setup stores each, or "" if it does not."""
     world: dict[str, Any] = Factory(dict[str, Any])
     """Further entries of the world file."""
+    needs_node_loss: str = ""
+    """The refusal that `start` is meant to get if the world's fault leaves its node alive."""
 
 
 ANY_CALL: Final = "?DeadlineReached ?SessionEnded"
 """The refusals that apply to every call, whatever its operation."""
 LOOKUP: Final = "?UnknownGroup ?Unreadable ?NotSealed"
 HOLD: Final = f"{LOOKUP} ?Leaving"
-RELEASE: Final = "?HoldLost ?UnknownHold"
+RELEASE: Final = "?HoldLost ?UnknownHold !?SessionEnded"
 READ: Final = f"{LOOKUP} ?AttemptsUsed"
 WRITE: Final = "?NoSpace ?NodeNotReady ?Leaving ?AttemptsUsed"
 STREAM: Final = "??StaleCopy ??Freeing ??Unreadable ??Incomplete ?TierFailed"
@@ -56,6 +62,7 @@ TRANSFER: Final = f"{HOLD} ?NodeNotReady ?NoSpace ?AlreadyThere ?AlreadyEvicting
 COPIES: Final = f"{WRITE} {TRANSFER} ?ManifestMismatch ?TooLarge"
 
 REMOVAL: Final = "UnknownGroup Unreadable Leaving AlreadyEvicting StaleCopy"
+DELETION: Final = f"{REMOVAL} !UnknownGroup"
 NODE_LOSS: Final = f"{REMOVAL} NodeNotReady HoldLost DeadlineReached"
 
 FINAL_READ: Final = f"call GetGroup(g) -> ok {READ}"
@@ -69,7 +76,7 @@ def _make_purge(filters: str, bystander: str) -> Feature:
     return Feature(
         (f"call {purge} = Purge({filters}) -> ok",),
         (f"call {purge} and {wait} => reason or it.outcome == 'purged'",),
-        REMOVAL,
+        DELETION,
         {bystander: "n2"},
         BACKGROUND,
     )
@@ -77,10 +84,13 @@ def _make_purge(filters: str, bystander: str) -> Feature:
 
 def _make_restore(source: str) -> Feature:
     restore = f"call Send('directory/0', Restart('{source}', restore=True)) -> ok"
-    forgets_purges = "" if source == "current" else "BadRequest"
+    forgets_purges = "" if source == "current" else "!BadRequest"
     forgets_nodes = "UnknownNode" if source == "blank" else ""
     causes = f"{NODE_LOSS} SessionEnded {forgets_purges} {forgets_nodes}"
-    return Feature((restore,), causes=causes)
+    # The first command after a restore finds its session ended. Unless a spare command can take
+    # that refusal, the next feature never starts.
+    reconnect = "call ReleaseRequest('none') -> ok !SessionEnded | call list() -> ok"
+    return Feature((restore, reconnect), causes=causes)
 
 
 FEATURES: Final = {
@@ -91,7 +101,7 @@ FEATURES: Final = {
                 "call isinstance(write, Created) and WriteBlocks(write, (0,), put(j).checksums, ())"
                 f" -> ok {STREAM}"
             ),
-            f"call write and put(j, begun=write) -> ok {STREAM}",
+            f"call write and put(j, begun=write) -> ok {STREAM} !?Unreadable",
         ),
         groups={"j": ""},
     ),
@@ -119,13 +129,13 @@ FEATURES: Final = {
     ),
     "stored_chain": Feature(
         ("call ask(Locate, (g, h), chain=True) -> ok",),
-        (f"call GetGroup(h) -> ok {READ}",),
+        (f"call GetGroup(h) -> ok {READ} !?Unreadable",),
         groups={"h": "s1"},
         world=STORE,
     ),
     "replica": Feature(
         (f"call replica = Replicate(g, n2) -> ok {TRANSFER}",),
-        (f"call replica and DropReplica(g, replica.copy) -> ok {LOOKUP} ??StaleCopy",),
+        (f"call replica and DropReplica(g, replica.copy) -> ok {LOOKUP} ??StaleCopy !?StaleCopy",),
         "AlreadyThere",
     ),
     "copies": Feature(
@@ -152,7 +162,7 @@ FEATURES: Final = {
     ),
     "quota": Feature(
         ("call SetLimits('t', quota_bytes=SLOT_BYTES) -> ok",),
-        causes=f"{REMOVAL} NoSpace TooLarge",
+        causes=f"{DELETION} NoSpace !TooLarge",
         groups={"h": "n1"},
         world=BACKGROUND,
     ),
@@ -163,7 +173,9 @@ FEATURES: Final = {
     ),
     "undrain": Feature(("call Drain(n1, on=False) -> ok ?UnknownNode",)),
     "forget": Feature(
-        ("call Drain(n1, forget=True) -> ok BadRequest ?UnknownNode",), causes="UnknownNode"
+        ("call Drain(n1, forget=True) -> ok BadRequest ?UnknownNode",),
+        causes="UnknownNode",
+        needs_node_loss="BadRequest",
     ),
     "evict": Feature(
         (
@@ -172,7 +184,7 @@ FEATURES: Final = {
                 f" | call Evict(g, wait=True) -> ok {HOLD} ?AlreadyEvicting"
             ),
         ),
-        causes=REMOVAL,
+        causes=DELETION,
     ),
     "purge_tenant": _make_purge("'t'", "x"),
     "purge_model": _make_purge(f"'t', '{LABEL}'", "y"),
@@ -182,7 +194,7 @@ FEATURES: Final = {
     "restore_backup": _make_restore("backup"),
     "restore_from_nodes": _make_restore("blank"),
     "rewrite": Feature(
-        (f"call put(g, node=n2) -> ok ManifestMismatch {WRITE}",), causes="ManifestMismatch"
+        (f"call put(g, node=n2) -> ok !ManifestMismatch {WRITE}",), causes="ManifestMismatch"
     ),
 }
 """The features by name. Those that build state precede those that disturb it."""
@@ -218,7 +230,7 @@ RECOVERIES: Final = {
     **{name: FEATURES[name] for name in ("restart", "restore_backup", "restore_from_nodes")},
     "downgrade": Feature(
         ("call DrainRuns() -> ok", _make_stop("n2")),
-        causes=NODE_LOSS,
+        causes=f"{NODE_LOSS} !UnknownGroup",  # draining a run evicts it
         # A node without runs stands for one of an older release.
         world={"runs": True, "overrides": {"n2": "evolve(it, runs_in_memory=int(boot == 1))"}},
     ),

@@ -7,6 +7,7 @@ A sequence, `FIRST-SECOND-THIRD-FAULT`, does the same with three conditions and 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from functools import cache, reduce
 from itertools import combinations, permutations, product
 from typing import Any, Final
@@ -30,6 +31,7 @@ from pinfold.verify.checker.features import (
 NODE_SLOTS: Final = 4
 COSTLY_FAULTS: Final = ("lapse", "crash_node")
 """The faults with the most states. The fast tier pairs each feature only with reads under them."""
+NODE_FAULTS: Final = (AWAY, *COSTLY_FAULTS)
 
 
 @cache
@@ -71,10 +73,16 @@ def generate_world(name: str) -> dict[str, Any]:
     features = [(FEATURES | CONDITIONS | RECOVERIES)[each] for each in names]
     places = {"g": "n1"}
     script = []
+    ending: list[str] = []
     for index, feature in enumerate(features):
         places |= feature.groups
-        script += _resolve_refusals(feature.start, fault, *features[:index])
-    ending = [line for feature in features for line in feature.finish]
+        start = _resolve_refusals(feature.start, fault, *features[:index])
+        if feature.needs_node_loss and fault not in NODE_FAULTS:
+            start = _declare_intended(start, feature.needs_node_loss)
+        script += start
+        # A feature that is meant to be refused has nothing to finish.
+        may_not_start = any(" !" in line for line in start)
+        ending += _declare_intended(feature.finish, "skipped") if may_not_start else feature.finish
     script += _resolve_refusals((*ending, FINAL_READ), fault, *features)
     groups = [group for group in GROUPS if group in places]
     keys = {group: KEY | GROUPS[group] for group in groups}
@@ -103,6 +111,10 @@ def generate_world(name: str) -> dict[str, Any]:
     return world
 
 
+def _declare_intended(lines: Iterable[str], outcome: str) -> list[str]:
+    return [line.replace("-> ok", f"-> ok !{outcome}") for line in lines]
+
+
 def _store_group(group: str, place: str) -> list[str]:
     """Return the setup lines that store a group on a node or in a shared store."""
     node = place if place.startswith("n") else "n1"
@@ -121,13 +133,18 @@ def _resolve_refusals(lines: tuple[str, ...], fault: str, *started: Feature) -> 
     """Turn a feature's lines into a script, with the refusals that have a cause in this world."""
     outcomes = [f"?{reason}" for reason in FAULT_REFUSALS.get(fault, "").split()]
     outcomes += [outcome for feature in started for outcome in feature.causes.split()]
-    # "?" sorts first, so a refusal that needs no fault wins.
-    caused = {outcome.lstrip("?"): f" {outcome}" for outcome in sorted(outcomes)}
-    return [
-        re.sub(
-            r" (\??)\?(\w+)",
-            lambda match: caused.get(match[2], match[1] and f" ?{match[2]}"),
-            line.replace("call ", "then call ").replace("-> ok", f"-> ok {ANY_CALL}"),
-        )
-        for line in lines
-    ]
+    # The last one wins: an intended refusal, or else one that needs no fault.
+    outcomes.sort(key=lambda outcome: (outcome.startswith("!"), not outcome.startswith("?")))
+    caused = {outcome.lstrip("?!"): f" {outcome}" for outcome in outcomes}
+
+    def resolve(match: re.Match[str]) -> str:
+        prefix, reason = match.groups()
+        outcome = caused.get(reason, "")
+        if prefix == "!":
+            needs_no_fault = outcome and "?" not in outcome
+            return f" !{reason}" if needs_no_fault else outcome
+        return outcome or (prefix and f" ?{reason}")
+
+    script = [line.replace("call ", "then call ") for line in lines]
+    script = [line.replace("-> ok", f"-> ok {ANY_CALL}") for line in script]
+    return [re.sub(r" ([?!]?)\?(\w+)", resolve, line) for line in script]

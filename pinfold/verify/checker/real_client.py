@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from attrs import Factory, define
 
-from pinfold.core import answers, commands
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import Client
 from pinfold.core.client.calls import (
     Call,
@@ -42,9 +42,13 @@ from pinfold.verify.checker.keys import make_state_key
 from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
 from pinfold.verify.checker.participants import DIRECTORY, Participants
 from pinfold.verify.checker.scripted_client import (
+    EMPTY,
+    OK,
+    SKIPPED,
     ClientAction,
     ClientModel,
     Instruction,
+    LineResult,
     Script,
     make_dead_client,
 )
@@ -203,6 +207,10 @@ def _start_instruction(
     event = calls[0] if len(calls) == 1 else Calls(tuple(calls))
     trigger = WHEN_IDLE if instruction.waits_for_idle else ANY_TIME
     action = _step_client(participants, model, application, event, label, trigger)
+    # Messages and events have no outcome to wait for, and an empty list is meant to do nothing.
+    if not calls:
+        outcome = OK if value or value == [] else SKIPPED
+        action.results = (LineResult(instruction, outcome),)
     return evolve(action, send=(*action.send, *sends))
 
 
@@ -269,9 +277,12 @@ def _step_client(
         after.violation = (error.invariant, str(error).partition(": ")[2])
     for finding in audit_client_state(after.machine.state, after.machine.config):
         after.violation = ("ANSWER-1", finding)
+    results = []
     for reply in ready.reply:
         if running := after.running.pop(reply.target, None):
-            _record_call_result(participants, model, after, *running, reply.message)
+            instruction, op = running
+            _record_call_result(participants, model, after, instruction, op, reply.message)
+            results.append(LineResult(instruction, _name_effect(reply.message)))
         else:
             after.violation = ("ANSWER-1", f"call {reply.target} completed twice")
     return ClientAction(
@@ -279,7 +290,20 @@ def _step_client(
         trigger,
         evolve(model, application=after),
         tuple([(send.target, send.message) for send in ready.send]),
+        tuple(results),
     )
+
+
+def _name_effect(outcome: Done | Failed) -> str:
+    """Return `OK` or the refusal, which a call that did nothing may also return as a value."""
+    if isinstance(outcome, Failed):
+        return outcome.refusal.reason
+    value = outcome.value
+    if isinstance(value, answers.PrefixPinned) and not value.routes:
+        return EMPTY
+    items = value.items if isinstance(value, answers.BatchAnswer) else (value,)
+    refused = [item for item in items if isinstance(item, answers.Refused | requests.NodeRefused)]
+    return refused[0].refusal.reason if refused and len(refused) == len(items) else OK
 
 
 def _record_call_result(
@@ -327,7 +351,7 @@ def _check_outcome_is_listed(
     application: Application, instruction: Instruction, reason: str, outcome: Done | Failed
 ) -> None:
     listed = instruction.outcomes
-    if listed and (reason or "ok") not in listed:
+    if listed and (reason or OK) not in listed:
         message = f"expected {' '.join(listed)}, got {outcome}"
         if f"?{reason}" in listed:
             application.needs_fault = message

@@ -18,12 +18,15 @@ from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
 from pinfold.verify.checker.properties import ADMISSION_REFUSALS
 from pinfold.verify.checker.scripted_client import (
+    OK,
     ClientHold,
     ClientModel,
     GuardedRead,
     Instruction,
     KnownCopy,
+    LineResult,
     Script,
+    end_request,
     find_hold,
 )
 from pinfold.verify.checker.storage_model import (
@@ -53,6 +56,25 @@ def on_message(
     if isinstance(message, answers.Told):
         return model, ()
     return _on_node_response(participants, model, message)
+
+
+def find_line_result(script: Script, model: ClientModel, message: Any) -> LineResult | None:
+    """Return how a response ends a scripted client's instruction, or None if it ends none."""
+    if isinstance(message, answers.Answered):
+        pending = next((each for each in model.pending if each.sequence == message.sequence), None)
+        if pending is None:
+            return None
+        answer = message.answer
+        outcome = answer.refusal.reason if isinstance(answer, answers.Refused) else OK
+        return LineResult(script[pending.line][pending.alternative], outcome)
+    # After `Written`, the write still has to be sealed.
+    if model.request is None or isinstance(message, requests.Written):
+        return None
+    _, _, request = model.request
+    if message.token != request.token:
+        return None
+    outcome = message.refusal.reason if isinstance(message, requests.NodeRefused) else OK
+    return LineResult(script[model.line - 1][model.request_alternative], outcome)
 
 
 def _on_directory_response(
@@ -127,7 +149,7 @@ def _on_node_response(
             return model, _release_guard_of_abandoned_request(participants, model, message)
         return model, ()
     group, _, request = model.request
-    done = evolve(model, request=None)
+    done = end_request(model)
     if isinstance(message, requests.Written):
         end = requests.EndWrite(
             request.client,

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from attrs import define
+from attrs import define, field
 
 from pinfold.core import commands, requests
 from pinfold.core.errors import REFUSALS
@@ -22,6 +22,11 @@ from pinfold.verify.checker.participants import DIRECTORY, Participants
 from pinfold.verify.checker.world_file import WorldFileError
 
 CRASH: Final = "crash_client"
+OK: Final = "ok"
+SKIPPED: Final = "skipped"
+"""The result of a `call` line whose expression is false."""
+EMPTY: Final = "empty"
+"""The result of a prefix pin that succeeds without pinning a group."""
 
 
 @define
@@ -86,6 +91,8 @@ class ClientModel:
     pending: tuple[PendingCommand, ...] = ()
     request: tuple[int, str, Any] | None = None
     """`(group, phase, message)` of the unanswered request to a node, or None."""
+    request_alternative: int = 0
+    """The alternative of the previous line that sent `request`, or 0 without a request."""
     received: tuple[tuple[int, int], ...] = ()
     """Received responses that the directory may still resend: `(sequence number, message ID)`."""
     known_copies: tuple[KnownCopy, ...] = ()
@@ -104,12 +111,20 @@ class ClientModel:
         return (repr(self),)
 
 
+class LineResult(NamedTuple):
+    """How one run of an instruction ended: `OK`, `SKIPPED`, `EMPTY` or a refusal's reason."""
+
+    instruction: Instruction
+    outcome: str
+
+
 @define
 class ClientAction:
     label: tuple[Any, ...]
     trigger: str
     model: ClientModel
     send: tuple[tuple[str, Any], ...] = ()
+    results: tuple[LineResult, ...] = ()
 
 
 def find_known_copy(model: ClientModel, group: int) -> KnownCopy | None:
@@ -147,7 +162,7 @@ def iter_client_actions(
         _, phase, message = model.request
         node = _find_request_target(model, message)
         yield ClientAction(("again", name, phase), WHEN_IDLE, model, ((node, message),))
-        yield ClientAction(("gives up", name, phase), WHEN_IDLE, evolve(model, request=None))
+        yield ClientAction(("gives up", name, phase), WHEN_IDLE, end_request(model))
         return
     if any(not script[pending.line][pending.alternative].is_async for pending in model.pending):
         return
@@ -161,6 +176,10 @@ def iter_client_actions(
         if any(actions):
             yield from filter(None, actions)
             return
+
+
+def end_request(model: ClientModel) -> ClientModel:
+    return evolve(model, request=None, request_alternative=0)
 
 
 def make_dead_client(model: ClientModel) -> ClientModel:
@@ -186,13 +205,16 @@ def _make_instruction_action(
         instruction.verb,
         *filter(None, (instruction.group, instruction.place, instruction.flag)),
     )
+    done_at_once = (LineResult(instruction, OK),)
     if instruction.verb == "die":
-        return ClientAction(label, ANY_TIME, make_dead_client(model))
+        return ClientAction(label, ANY_TIME, make_dead_client(model), (), done_at_once)
     if instruction.verb == "close":
         if model.pending:
             return None
         close = commands.CloseSession(Peer(f"client/{name}"), "close", model.session)
-        return ClientAction(label, ANY_TIME, make_dead_client(model), ((DIRECTORY, close),))
+        return ClientAction(
+            label, ANY_TIME, make_dead_client(model), ((DIRECTORY, close),), done_at_once
+        )
     if instruction.verb == "prefetch":
         query = commands.Locate(
             Peer(f"client/{name}"),
@@ -201,7 +223,7 @@ def _make_instruction_action(
             prefetch=True,
         )
         return ClientAction(
-            label, ANY_TIME, evolve(model, line=model.line + 1), ((DIRECTORY, query),)
+            label, ANY_TIME, evolve(model, line=model.line + 1), ((DIRECTORY, query),), done_at_once
         )
     if instruction.verb in COMMANDS:
         body = _build_command_body(participants, model, instruction)
@@ -220,6 +242,7 @@ def _make_instruction_action(
             ),
         )
         return ClientAction((*label, f"#{sequence}"), ANY_TIME, sending, ((DIRECTORY, message),))
+    model = evolve(model, request_alternative=alternative)
     return _make_node_request_action(participants, model, instruction, label)
 
 
@@ -321,7 +344,7 @@ COMMANDS: Final = (
 REQUESTS: Final = ("write", "guard", "let", "read")
 CALLS: Final = ("put", "get", "pin", "unpin")
 EXPRESSION_LINE: Final = re.compile(r"(then )?(async )?call (?:(\w+) = )?(.*?\(.*?)(?: => (.*))?")
-OUTCOMES: Final = re.compile(r" ->((?: \??\w+)+)(?= => |$)")
+OUTCOMES: Final = re.compile(r" ->((?: [?!]?\w+)+)(?= => |$)")
 FINAL_VERBS: Final = ("close", "die")
 VERBS_WITHOUT_GROUP: Final = ("release", *FINAL_VERBS)
 
@@ -349,6 +372,11 @@ class Instruction:
     An empty tuple allows every outcome.
     """
     expected: str = ""
+    intended_outcomes: tuple[str, ...] = (OK,)
+    """The outcomes of which some execution must have one, or else the line is dead."""
+    line: int = field(default=0, repr=False)
+    text: str = field(default="", repr=False)
+    """The instruction as written, up to its outcomes. Empty for a script's implicit end."""
 
 
 Script = tuple[tuple[Instruction, ...], ...]
@@ -363,8 +391,8 @@ def parse_script(
     `die` is appended unless the last line already ends the client.
     """
     script = tuple(
-        tuple(_parse_instruction(world, part, groups, places) for part in line.split("|"))
-        for line in lines
+        tuple(_parse_alternative(world, number, part, groups, places) for part in line.split("|"))
+        for number, line in enumerate(lines)
     )
     if len({each.is_call for line in script for each in line}) > 1:
         raise WorldFileError(
@@ -375,16 +403,41 @@ def parse_script(
     return script
 
 
+def _parse_alternative(
+    world: str, number: int, text: str, groups: Sequence[str], places: Sequence[str]
+) -> Instruction:
+    line = " ".join(text.split())
+    listed = " ".join(OUTCOMES.findall(line)).split()
+    for outcome in listed:
+        if outcome not in (OK, f"!{SKIPPED}", f"!{EMPTY}") and outcome.lstrip("?!") not in REFUSALS:
+            raise WorldFileError(f"world {world}: unknown outcome {outcome!r} in {text!r}")
+    line = OUTCOMES.sub("", line)
+    instruction = _parse_instruction(world, line, groups, places)
+    if not instruction.is_call and not all(each.startswith("!") for each in listed):
+        raise WorldFileError(
+            f"world {world}: only a `call` line can list outcomes, not {text!r}; "
+            "declare an intended refusal as `-> !REASON`"
+        )
+    return evolve(
+        instruction,
+        outcomes=tuple([each.removeprefix("!") for each in listed]),
+        intended_outcomes=_list_intended_outcomes(listed),
+        line=number,
+        text=line.partition(" => ")[0],
+    )
+
+
+def _list_intended_outcomes(listed: Sequence[str]) -> tuple[str, ...]:
+    if listed and OK not in listed:
+        without_fault = [each for each in listed if not each.startswith("?")]
+        return tuple([each.lstrip("?!") for each in without_fault or listed])
+    return (OK, *[each.removeprefix("!") for each in listed if each.startswith("!")])
+
+
 def _parse_instruction(
     world: str, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
-    line = " ".join(text.split())
-    outcomes = tuple(" ".join(OUTCOMES.findall(line)).split())
-    for outcome in outcomes:
-        if outcome != "ok" and outcome.removeprefix("?") not in REFUSALS:
-            raise WorldFileError(f"world {world}: unknown outcome {outcome!r} in {text!r}")
-    line = OUTCOMES.sub("", line)
-    if match := EXPRESSION_LINE.fullmatch(line):
+    if match := EXPRESSION_LINE.fullmatch(text):
         then, cancellable, variable, expression, expected = match.groups("")
         return Instruction(
             "call",
@@ -393,18 +446,15 @@ def _parse_instruction(
             waits_for_idle=bool(then),
             expression=expression,
             variable=variable,
-            outcomes=outcomes,
             expected=expected,
         )
-    tokens = line.split()
+    tokens = text.split()
     is_async = bool(tokens) and tokens[0] == "async"
     is_call = tokens[is_async : is_async + 1] == ["call"]
     tokens = tokens[is_async + is_call :]
     verb = tokens[0] if tokens else ""
     if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *FINAL_VERBS, "prefetch")):
         raise WorldFileError(f"world {world}: unknown instruction {text!r}")
-    if outcomes and not is_call:
-        raise WorldFileError(f"world {world}: only a `call` line can list outcomes, not {text!r}")
     group = place = flag = ""
     for token in tokens[1:]:
         if token in groups and not group and verb != "drain":
@@ -419,4 +469,4 @@ def _parse_instruction(
         verb == "drain" and not place
     ):
         raise WorldFileError(f"world {world}: {text!r} is missing an argument")
-    return Instruction(verb, group, place, flag, is_async, is_call, outcomes=outcomes)
+    return Instruction(verb, group, place, flag, is_async, is_call)

@@ -79,6 +79,7 @@ class CheckOutcome(IntEnum):
     """The model checker's verdict. Each value is the exit code of `pinfold check`."""
 
     FINE = 0
+    VACUOUS = 1
     INCOMPLETE = 3
     DEADLOCK = 11
     SAFETY = 12

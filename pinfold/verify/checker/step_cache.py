@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from pinfold.core.ids import SessionId
 from pinfold.verify.checker import (
@@ -24,7 +24,7 @@ from pinfold.verify.checker.pool import (
     cached_method,
     compute_key_digest,
 )
-from pinfold.verify.checker.scripted_client import ClientModel, parse_script
+from pinfold.verify.checker.scripted_client import ClientModel, LineResult, parse_script
 from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.world_file import FAULTS, WorldFile
 
@@ -39,6 +39,14 @@ DirectoryStep = tuple[int, Label, bool]
 
 NodeStep = tuple[int, int, Label]
 """`(ID of the new node state, ID of the shared stores' new contents, label)`."""
+
+
+class ClientStep(NamedTuple):
+    label: Label
+    trigger: str
+    model_id: int
+    """The ID of the new client state."""
+    results: tuple[LineResult, ...]
 
 
 class StepCache:
@@ -173,8 +181,7 @@ class StepCache:
         return tuple([self.participants.intern_message(*send) for send in sends])
 
     @cached_method
-    def list_client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:
-        """Return `(label, trigger, ID of the new client state)` for each action of a client."""
+    def list_client_actions(self, model_id: int) -> list[ClientStep]:
         model = self.clients.items[model_id]
         iter_actions = (
             real_client.iter_application_actions
@@ -182,10 +189,11 @@ class StepCache:
             else scripted_client.iter_client_actions
         )
         return [
-            (
+            ClientStep(
                 (action.label, (self._intern_sends(action.send), ())),
                 action.trigger,
                 self.intern_client(action.model),
+                action.results,
             )
             for action in iter_actions(self.participants, self.scripts[model.index], model)
         ]

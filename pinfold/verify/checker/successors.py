@@ -316,7 +316,7 @@ class SuccessorGenerator:
         return verb
 
     def _iter_client_changes(self, parts: State, position: int, idle: bool) -> Iterator[Change]:
-        for label, trigger, model_id in self.step_cache.list_client_actions(parts[position]):
+        for label, trigger, model_id, _ in self.step_cache.list_client_actions(parts[position]):
             budget, fault = self._charge_fault_budget(parts[self.budget], trigger, idle, False)
             if budget >= 0:
                 yield self._make_change(

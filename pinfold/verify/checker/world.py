@@ -13,6 +13,7 @@ the client's next send is a separate step.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -31,6 +32,7 @@ from pinfold.verify.checker import (
     responses,
     scripted_client,
 )
+from pinfold.verify.checker.dead_lines import LineRecorder, describe_dead_lines
 from pinfold.verify.checker.expressions import Restart
 from pinfold.verify.checker.formatting import format_step
 from pinfold.verify.checker.node_model import NodeModel
@@ -43,7 +45,7 @@ from pinfold.verify.checker.participants import (
 )
 from pinfold.verify.checker.pool import cached_method
 from pinfold.verify.checker.scheduling import OrderedSchedule
-from pinfold.verify.checker.scripted_client import ClientModel, parse_script
+from pinfold.verify.checker.scripted_client import ClientModel, LineResult, parse_script
 from pinfold.verify.checker.step_cache import Label, StepCache
 from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.successors import DEPOSED, DIR, NODES, STORE, SuccessorGenerator
@@ -71,6 +73,7 @@ class World:
         self.budget = generator.budget
         self.fixed = generator.fixed
         self.packed = PackedWorld(self)
+        self._dead_setup_lines: list[str] = []
 
     @property
     def trying(self) -> Label:
@@ -99,6 +102,7 @@ class World:
         step_cache = self.step_cache
         cluster = _SetupRun(self.participants)
         step_cache.sessions = _set_up_cluster(self.participants, cluster)
+        self._dead_setup_lines = cluster.dead_lines
         parts = [
             step_cache.intern_directory(cluster.directory),
             step_cache.no_directory,
@@ -139,6 +143,10 @@ class World:
         """
         return self.packed.why_not_quiescent(self.pack(state))
 
+    def describe_dead_lines(self) -> list[str]:
+        """Describe the script lines that took no effect in the search of `packed`."""
+        return self._dead_setup_lines + self.packed.lines.describe_dead_lines()
+
 
 class PackedWorld:
     """The view of a world that `explore` searches, with each state packed into an integer."""
@@ -148,9 +156,11 @@ class PackedWorld:
         self.step_cache = world.step_cache
         self.participants = world.participants
         self.generator = generator = world.generator
-        self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
+        list_steps: Callable[[int], list[PackedSuccessor]] = generator.successors
         if world.file.ordered:
-            self.successors = OrderedSchedule(self.successors, world.file.fault_first).successors
+            list_steps = OrderedSchedule(list_steps, world.file.fault_first).successors
+        self.lines = LineRecorder(generator, list_steps)
+        self.successors = self.lines.successors
         mask = generator.layout.mask_for_fields
         nodes = range(NODES, generator.clients)
         clients = range(generator.clients, generator.budget)
@@ -280,6 +290,7 @@ class _SetupRun:
         self.queue: list[int] = []
         self.received: list[int] = []
         self.steps = 0
+        self.dead_lines: list[str] = []
 
     def enqueue_outputs(self, ready: Ready) -> None:
         for output in outgoing_messages(ready):
@@ -389,6 +400,7 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
     clients = participants.clients
     participants.clients = [*clients, SETUP]
     model = ClientModel(len(clients), _open_session(participants, setup, SETUP))
+    results = Counter[LineResult]()
     while model.alive:
         action = next(
             each
@@ -396,15 +408,22 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
             if each.trigger == node_model.ANY_TIME
         )
         model = action.model
+        results.update(action.results)
         setup.queue += [participants.intern_message(*send) for send in action.send]
         setup.run()
         while setup.received:
-            model, sends = responses.on_message(participants, script, model, setup.received.pop(0))
+            message_id = setup.received.pop(0)
+            message = participants.messages.items[message_id].body
+            if result := responses.find_line_result(script, model, message):
+                results[result] += 1
+            model, sends = responses.on_message(participants, script, model, message_id)
             setup.queue += [participants.intern_message(*send) for send in sends]
             setup.run()
         while _expire_grace_period(participants, setup):
             setup.run()
     participants.clients = clients
+    written_lines = script[: len(participants.file.setup)]
+    setup.dead_lines = describe_dead_lines(SETUP, written_lines, results)
 
 
 def _expire_grace_period(participants: Participants, setup: _SetupRun) -> bool:

@@ -83,6 +83,10 @@ SHIPPED: Final = ("drain", "evict_recreate_one_slot", "reads", "remote_store", "
 One world of each kind is listed. All other runs evict only for a waiting request, and retry a
 failed operation immediately.
 """
+WITH_SPARE_SLOT: Final = ("drain", "reads", "remote_store")
+"""Those whose group would fill a node beyond its high watermark, and be gone before the search."""
+ORDERED_WITH_SPARE_SLOT: Final = ("reads",)
+"""Those in which the spare slot allows too many interleavings for a fast world."""
 
 
 class WorldFileError(WorldError):
@@ -161,12 +165,14 @@ class WorldFile:
     """
     overrides: dict[str, Any] = Factory(dict[str, Any])
     properties: dict[str, tuple[str, ...]] = Factory(dict[str, tuple[str, ...]])
+    is_bundled: bool = False
+    """Whether this is one of pinfold's own worlds, which fail if they have a dead line."""
 
     def get_fault_budget(self, fault: str) -> int:
         return dict(self.faults).get(fault, 0)
 
 
-_TOP_LEVEL_KEYS: Final = set(fields_dict(WorldFile)) - {"name", "shipped"}
+_TOP_LEVEL_KEYS: Final = set(fields_dict(WorldFile)) - {"name", "shipped", "is_bundled"}
 _SCOPES: Final = ("directory", "node", "quiescent")
 _OVERRIDABLE: Final = ("directory", "message", "io", "found", "key", "constants")
 
@@ -316,7 +322,7 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
     Raises `WorldFileError` if the world is unknown or its file cannot be read.
     """
     if folder is None and name in list_generated_names():
-        return _build_world(name, generate_world(name))
+        return evolve(_build_world(name, generate_world(name)), is_bundled=True)
     source_folder = folder or worlds_folder()
     stem = name.removesuffix("_shipped")
     is_path = name.endswith(".toml")
@@ -338,8 +344,26 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
         raise WorldFileError(f"world {name} can't be read: {path}: {error.strerror}") from None
     except UnicodeDecodeError:
         raise WorldFileError(f"world {name} can't be read: {path} is not valid UTF-8") from None
-    file = parse_world(name, text)
-    return file if name == stem else evolve(file, kills=(), shipped=True)
+    is_bundled = path.resolve().parent == worlds_folder().resolve()
+    file = evolve(parse_world(name, text), is_bundled=is_bundled)
+    return file if name == stem else _use_default_watermarks(file, stem)
+
+
+def _use_default_watermarks(file: WorldFile, stem: str) -> WorldFile:
+    extra = 1 if stem in WITH_SPARE_SLOT else 0
+    nodes = [
+        evolve(node, tiers=tuple((tier, slots + extra) for tier, slots in node.tiers))
+        for node in file.nodes
+    ]
+    stores = tuple((name, slots + extra) for name, slots in file.stores)
+    return evolve(
+        file,
+        kills=(),
+        shipped=True,
+        nodes=tuple(nodes),
+        stores=stores,
+        ordered=stem in ORDERED_WITH_SPARE_SLOT,
+    )
 
 
 def list_fast_worlds() -> list[str]:
