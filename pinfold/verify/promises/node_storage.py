@@ -209,13 +209,24 @@ def check_store_is_listed_as_ordered(step: NodeStep) -> None:
 
 @on_active_node(orders.FreeObject)
 def check_object_is_deleted_as_ordered(step: NodeStep) -> None:
-    """ORDER-1: an object is deleted at once, under the term of its order."""
+    """ORDER-1: an object is deleted under its order's term, at once unless its store is busy."""
     order = step.order
     if order.store in step.config.stores and order.copy not in step.before.copies:
+        if _count_deletions(step.before, order.store) >= freeing.RUNNING_DELETIONS_MAX:
+            queued = [each.copy for queue in step.after.queued_releases.values() for each in queue]
+            require(order.copy in queued, "ORDER-1", "{} is not queued", order)
+            term = step.after.copies[order.copy].free_term
+            require(term == step.event.term, "ORDER-1", "{} is queued under term {}", order, term)
+            return
         releases = step.list_io(effects.ReleaseInstance)
         deleted = [(io.instance.copy, io.instance.place, io.term) for io in releases]
         is_deleted = (order.copy, order.store, step.event.term) in deleted
         require(is_deleted, "ORDER-1", "{} starts {}", order, releases)
+
+
+def _count_deletions(state: NodeState, store: str) -> int:
+    releases = [op for op in state.ops.values() if op.kind is OpKind.RELEASE]
+    return sum(state.copies[op.copy].store == store for op in releases)
 
 
 @on_active_node(events.StoreListed)
