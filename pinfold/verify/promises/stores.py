@@ -7,6 +7,7 @@ from typing import NamedTuple
 from attrs import frozen
 
 from pinfold.core import orders, reports
+from pinfold.core.directory.recovery import scans
 from pinfold.core.directory.state import Copy, DirectoryState, OrderedScan, ScanProgress
 from pinfold.core.ids import FREEING, INCOMING, CopyId, NodeName, Reason
 from pinfold.verify.promises.facts import WITH_FACTS, iter_valid_facts
@@ -88,8 +89,10 @@ def _list_sought(step: Step) -> list[CopyId]:
 def check_unknown_object_is_deleted(step: Step, page: Page) -> None:
     """INV-1: an object without a record is deleted, unless a restore adopts or examines it."""
     deleted = step.list_ordered_copies(orders.FreeObject)
+    sought = _list_sought(step)
+    is_full = len(sought) >= scans.LOOKUPS_MAX  # the others wait for the next order
     for key in page.list_unknown(step.before):
-        is_wanted = key in _list_sought(step) or key in step.after.group_of
+        is_wanted = key in sought or key in step.after.group_of or (is_full and key not in deleted)
         is_kept = is_wanted and is_awaited(step.before, page.store)
         require(is_kept != (key in deleted), "INV-1", "the unknown object {} is mishandled", key)
 
