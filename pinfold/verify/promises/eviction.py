@@ -42,14 +42,22 @@ def check_tail_and_low_priority_go_first(step: Step) -> None:
     """EVICT-2: a group is not evicted while its child or a lower priority could go instead."""
     before = step.before
     uses_priorities = step.config.eviction == "adaptive" and not before.offloaded
-    uses_priorities &= before.evictor.recounting is None  # the first priority is not in force yet
     for victim in _list_evicted_for_space(step):
         for spared in _iter_alternatives(step, victim):
             parent = spared.spec.parent and find_chain_group(before, spared.spec.parent)
             require(parent != victim.id, "EVICT-2", "a chain loses its head first")
-            if uses_priorities:
+            if uses_priorities and not _awaits_first_ranking(before, spared):
                 is_lower = spared.spec.priority < victim.spec.priority
                 require(not is_lower, "EVICT-2", "a higher priority is evicted first")
+
+
+def _awaits_first_ranking(state: DirectoryState, group: Group) -> bool:
+    """Return whether the pass after a term's first priority has yet to reach an older group."""
+    reached = state.evictor.recounting
+    if reached is None or group.id <= reached or group.spec.priority:
+        return False
+    (copy,) = state.copies[group.id]
+    return (copy.node, group.spec.key.tenant) not in dict(state.ranking.ranks.get(group.id, ()))
 
 
 @on_change()
