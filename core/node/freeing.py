@@ -279,11 +279,12 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
         ctx.heartbeat_due = True
     elif place.slots:
         state.slots[op.tier] = release_slots(state.slots[op.tier], place.slots)
-    ctx.set_copy_record(
-        evolve(copy, places=tuple([old for old in copy.places if old is not place]))
-    )
+    remaining = tuple([old for old in copy.places if old is not place])
+    ctx.set_copy_record(evolve(copy, places=remaining))
     move = state.moves.get(op.copy)
-    if move is not None and op.tier in (move.source, move.target):
+    # After a fallback to the spare in the middle of a move, both of its ends are released.
+    is_in_one_tier = len([each for each in remaining if each.slots]) <= 1
+    if move is not None and op.tier in (move.source, move.target) and is_in_one_tier:
         del state.moves[op.copy]
     release_retired_instances_not_in_use(ctx, op.copy)
     if state.unwritable_tiers:
@@ -373,8 +374,7 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
         return
     spare = find_spare_instance_of_copy(copy)
-    # Reverting is a move too, and a copy has only one at a time.
-    if place.stage is Stage.VERIFIED and spare is not None and copy_id not in ctx.state.moves:
+    if place.stage is Stage.VERIFIED and spare is not None:
         fall_back_to_spare_instance(ctx, copy, place, spare, bad=True)
         return
     if place.stage in (Stage.VERIFIED, Stage.SPARE):
@@ -398,7 +398,12 @@ def fall_back_to_spare_instance(
     allocation = ctx.allocate_instance(copy.id, copy.spec, target)
     if allocation is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
-    ctx.state.moves[copy.id] = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
+    # A copy has one move at a time. One between memory tiers stays, but loses its new instance.
+    move = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
+    ctx.state.moves.setdefault(copy.id, move)
+    for other in copy.places:
+        if other.stage is Stage.FILLING:
+            copy = ctx.replace_copy_instance_in_tier(copy, evolve(other, stage=Stage.RETIRING))
     copy = ctx.replace_copy_instance_in_tier(
         copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED)
     )

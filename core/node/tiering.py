@@ -261,8 +261,8 @@ def _turn_write_behind_into_demotion(ctx: StepContext, copy_id: CopyId, target: 
     move = ctx.state.moves.get(copy_id)
     if move is None or move.target is not target or not is_write_behind(ctx, move):
         return False
-    if is_copy_locked_in_its_tier(ctx.state, copy_id):
-        return False
+    if any(guard.copy == copy_id for guard in ctx.state.guards.values()):
+        return False  # its reader would keep the memory occupied
     ctx.state.moves[copy_id] = evolve(move, exempt=False)
     return True
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from attrs import evolve
 
-from pinfold.core import events, orders
+from pinfold.core import events, orders, requests
 from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import SLOT_BYTES, Reason, Tier
 from pinfold.core.reports import Heartbeat
@@ -105,6 +105,15 @@ def test_coldest_copy_is_demoted_by_its_running_write():
     assert list(world.node.state.lru[Tier.SSD]) == [C1]
 
 
+def test_running_write_demotes_no_copy_that_is_read():
+    world = make_node(dram=6, local_moves_max=1)
+    put_without_disk(world, C1)
+    world.step(requests.Acquire("client/a", "guard", "process:a", C1))
+    put_without_disk(world, C2, C3)
+    world.complete_all_io()
+    assert C1 in world.node.state.lru[Tier.DRAM]
+
+
 def test_copy_keeps_its_file_between_memory_tiers():
     world = make_node(tiers=THREE_TIERS)
     state = world.node.state
@@ -115,6 +124,26 @@ def test_copy_keeps_its_file_between_memory_tiers():
         assert C1 in state.spares[Tier.SSD]
         assert world.read(C1).tier is tier
         world.complete_all_io()
+
+
+@pytest.mark.parametrize("is_tier_lost", [False, True])
+def test_copy_falls_back_to_its_file_during_a_move(is_tier_lost):
+    world = make_node(tiers=THREE_TIERS)
+    state = world.node.state
+    for copy in C1, C2, C3, C4:
+        world.put(copy, "g", tier=Tier.HBM)
+        world.complete_all_io()
+    world.step(orders.Prefetch(0, (C1,)))
+    clone = world.oldest_operation(CloneInstance)
+    assert {clone.source.tier, clone.target.tier} == {Tier.HBM, Tier.DRAM}
+    if is_tier_lost:
+        world.step(events.TierWithdrawn(clone.source.tier))
+    else:
+        world.fail_io(clone, Reason.CORRUPT)
+    assert clone.source.copy in state.lru[Tier.SSD]
+    world.complete_all_io()
+    assert not state.moves
+    assert set(state.copies) == {C1, C2, C3, C4}
 
 
 @pytest.mark.parametrize("seed", range(20))
