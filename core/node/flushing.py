@@ -165,8 +165,11 @@ def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
             data += copy.spec.slots
             headers += disk.header_slots
     lacking = data + headers - disk.header_slots - count_unoccupied_slots(ctx, disk.tier)
+    if not data or lacking <= 0:
+        return 0
     # The directory counts only data, but its victims free their headers too.
-    return max(1, lacking * data // (data + headers)) if data and lacking > 0 else 0
+    total = data + headers
+    return (lacking * data + total - 1) // total
 
 
 def _count_largest_file_slots(ctx: StepContext) -> int:

@@ -13,6 +13,7 @@ import pytest
 import pinfold
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.directory.policy.reuse_model import ReuseModel
+from pinfold.core.node import registration
 from tests.client.test_local_cache import MIB, has_content, make_content, make_key
 from tests.support.measuring import list_running_threads, read_resident_bytes
 from tests.support.waiting import WAIT_S, wait_until
@@ -108,6 +109,25 @@ def test_each_group_is_written_once_and_stays_in_dram(tmp_path, ssd):
             wait_for_files(tmp_path, [put_group(cache, name)])
             assert cache.get_cache(make_key(name)).tier is pinfold.Tier.DRAM
     assert list(writes.values()) == [1] * 48
+
+
+def test_puts_stay_in_memory_while_pins_fill_the_folder(tmp_path, monkeypatch):
+    is_answered = Event()
+    end_request = registration.end_eviction_request
+
+    def note_answer(state, *, has_evicted):
+        end_request(state, has_evicted=has_evicted)
+        is_answered.set()
+
+    monkeypatch.setattr(registration, "end_eviction_request", note_answer)
+    with pinfold.LocalCache("16MiB", "1MiB", tmp_path) as cache:
+        for name in "abc":
+            wait_for_files(tmp_path, [put_group(cache, name, 300 * 1024)])
+            cache.pin_cache(make_key(name))
+        for name in "xyz":
+            put_group(cache, name, 300 * 1024)
+            wait_until(is_answered.is_set, "the directory answers a request for space")
+        assert all(cache.find_prefix([make_key(name)]) for name in "abcxyz")
 
 
 def test_calls_do_not_wait_for_a_hung_disk(tmp_path, monkeypatch):

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pinfold.core.commands import Create
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.policies import (
     POLICIES,
@@ -20,8 +21,8 @@ from pinfold.core.directory.policy.policies import (
 )
 from pinfold.core.directory.records.capacity import can_accept_copies
 from pinfold.core.ids import GroupId
-from pinfold.core.reports import Heartbeat
-from tests.support.directory_harness import N1, DirectoryHarness
+from pinfold.core.reports import Heartbeat, Sealed
+from tests.support.directory_harness import MANIFEST, N1, DirectoryHarness, make_spec
 
 
 def make_group_id(number: int) -> GroupId:
@@ -317,6 +318,34 @@ def test_stopping_node_gets_one_eviction_per_request_and_no_new_groups() -> None
         world.step(beat)
         assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
     assert not can_accept_copies(StepContext(world.state, world.config, 0), N1)
+
+
+@pytest.mark.parametrize("is_writing", [False, True])
+@pytest.mark.parametrize("waiting", [1, 3])
+def test_write_behind_evicts_nothing_if_pins_fill_the_disk(waiting, is_writing) -> None:
+    world = DirectoryHarness(N1, capacity=100)
+    world.put("old")
+    world.pin("old")
+    copies = [world.put(f"new {number}") for number in range(waiting)]
+    if is_writing:
+        world.create("next")
+    sender = N1, world.incarnation_of(N1), world.state.meta.term, 0
+    world.step(Heartbeat(*sender, evict=(1, waiting), keeps_running=True))
+    assert {world.role_of(copy).name for copy in copies} == {"AUTHORITATIVE"}
+
+
+@pytest.mark.parametrize("keeps_running", [True, False])
+def test_heartbeat_that_seals_a_put_evicts_only_when_repeated(keeps_running) -> None:
+    world = DirectoryHarness(N1, capacity=100)
+    old = world.put("old")
+    new = world.execute(Create(make_spec("new"), N1, pin=False)).copy
+    sender = N1, world.incarnation_of(N1), world.state.meta.term, 0
+    facts = (Sealed(new, MANIFEST),)
+    heartbeat = Heartbeat(*sender, facts=facts, evict=(1, 1), keeps_running=keeps_running)
+    world.step(heartbeat)
+    assert {world.role_of(copy).name for copy in (old, new)} == {"AUTHORITATIVE"}
+    world.step(heartbeat)
+    assert [world.role_of(copy).name for copy in (old, new)] == ["FREEING", "AUTHORITATIVE"]
 
 
 def test_write_behind_spares_the_newest_group_despite_late_reads() -> None:
