@@ -6,7 +6,8 @@ from pinfold.core import orders, reports
 from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import Copy
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import AUTHORITATIVE, LOCAL
+from pinfold.core.ids import AUTHORITATIVE, INCOMING, LOCAL
+from pinfold.verify.promises.facts import SUCCESSES, iter_valid_facts
 from pinfold.verify.promises.records import (
     SpaceGrant,
     SpaceRequest,
@@ -74,12 +75,38 @@ def check_flush_gets_its_space(step: Step) -> None:
     evicted = _list_evicted_copies(step)
     if grant.slots >= request.slots or len(evicted) >= step.config.housekeeping_items:
         return
-    for copy in list_copies_at(step.before, step.event.node):
-        group = get_group_of(step.before, copy)
-        is_owner = copy.role is AUTHORITATIVE and not copy.absent
-        is_owner = is_owner and not is_stranded(step.after, copy)
-        if is_owner and group.state is LOCAL and not is_spared(step.after, group.id):
-            require(copy in evicted, "FLUSH-1", "{} gets only {}", request, grant)
+    candidates = [
+        copy
+        for copy in list_copies_at(step.before, step.event.node)
+        if copy.role is AUTHORITATIVE and not copy.absent and not is_stranded(step.after, copy)
+        if (group := get_group_of(step.before, copy)).state is LOCAL
+        if not is_spared(step.after, group.id)
+    ]
+    left = [copy for copy in candidates if copy not in evicted]
+    if step.event.keeps_running and not grant.slots and _needs_all(request, left):
+        return  # write-behind may have had to evict the put that needs the space
+    require(not left, "FLUSH-1", "{} gets only {}", request, grant)
+
+
+@on_heartbeat()
+def check_write_behind_keeps_its_put(step: Step) -> None:
+    """FLUSH-1: write-behind keeps the newest copy if all unpinned others would not make space."""
+    if not (step.event.keeps_running and _is_new_flush_request(step)):
+        return
+    if step.before.admission.deferred or any(type(fact) not in SUCCESSES for fact in step.facts):
+        return  # these can remove copies too
+    copies = list_copies_at(step.before, step.event.node)
+    newest = max(copies, key=lambda copy: copy.id, default=None)
+    if newest in _list_evicted_copies(step):
+        others = [copy for copy in copies if copy != newest and copy.id not in step.before.pinned]
+        has_choice = sum(copy.slots for copy in others) >= SpaceRequest(*step.event.evict).slots
+        require(has_choice, "FLUSH-1", "{} is evicted for its own file", newest)
+
+
+def _needs_all(request: SpaceRequest, copies: list[Copy]) -> bool:
+    """Return whether a request exceeds these copies without the newest."""
+    by_age = sorted(copies, key=lambda copy: copy.id)
+    return sum(copy.slots for copy in by_age[:-1]) < request.slots
 
 
 @on_heartbeat()
@@ -98,8 +125,10 @@ def check_flush_evicts_no_more_than_asked(step: Step) -> None:
 
 def _is_new_flush_request(step: Step) -> bool:
     link = get_link(step.before, step.event.node)
+    ends_transfer = any(copy.role is INCOMING for _, copy in iter_valid_facts(step, *SUCCESSES))
     return (
         may_evict_at(step.after, step.event.node)
+        and not ends_transfer
         and SpaceRequest(*step.event.evict).id > SpaceGrant(*link.evicted).request
     )
 
