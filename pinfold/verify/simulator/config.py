@@ -119,6 +119,12 @@ class ClusterShape:
     """Changes to the configuration of the "directory", "node" and "client", and to "constants"."""
     directory_loop: directory.Limits = directory.Limits(batch_max=16)
     node_loop: node.Limits = node.Limits(stop_ms=2_000)
+    tier_watermarks: tuple[int, int] = (75, 50)
+    """The high and low watermark of each memory tier, in percent."""
+    header_slots: int = 0
+    """The slots that each file on SSD takes besides its blocks."""
+    overflow: bool = True
+    """Whether the shared store takes spills."""
 
     @property
     def node_names(self) -> list[str]:
@@ -165,7 +171,7 @@ def choose_cluster_config_for_seed(seed: int) -> ClusterShape:
 
 def make_directory_config(shape: ClusterShape) -> DirectoryConfig:
     """Build the directory's configuration, with short timeouts unless `shape.shipped` is set."""
-    stores = (StoreSpec(STORE, 12),) if shape.with_store else ()
+    stores = (StoreSpec(STORE, 12, shape.overflow),) if shape.with_store else ()
     if shape.shipped:
         return DirectoryConfig(stores)
     return DirectoryConfig(
@@ -199,12 +205,14 @@ def make_directory_config(shape: ClusterShape) -> DirectoryConfig:
 
 def make_node_config(shape: ClusterShape, name: str, address: str) -> NodeConfig:
     slabs = {Tier.HBM: shape.hbm, Tier.DRAM: shape.dram}
+    high, low = shape.tier_watermarks
     slab_tiers = [
-        TierRoom(tier, slots, high_percent=75, low_percent=50)
+        TierRoom(tier, slots, high_percent=high, low_percent=low)
         for tier, slots in slabs.items()
         if slots
     ]
-    tiers = (*slab_tiers, *([TierRoom(Tier.SSD, shape.ssd, slab=False)] if shape.ssd else []))
+    disk = TierRoom(Tier.SSD, shape.ssd, slab=False, header_slots=shape.header_slots)
+    tiers = (*slab_tiers, *([disk] if shape.ssd else []))
     node = NodeConfig(
         NodeName(name),
         Peer(address),

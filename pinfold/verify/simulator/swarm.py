@@ -6,9 +6,11 @@ A run without some features takes the others to extremes that a run with all of 
 from __future__ import annotations
 
 from typing import Any, Final
+from zlib import crc32
 
 from attrs import evolve
 
+from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.state import Degradation
 from pinfold.core.directory.policy.policies import score_by_learned_reuse
 from pinfold.verify.simulator.config import ClusterShape, Rng
@@ -96,12 +98,110 @@ SETTINGS: Final[dict[str, dict[str, Any]]] = {
 }
 """Settings and constants of the core, mostly limits that are low enough to be reached."""
 
+RARE_SETTINGS: Final[dict[str, dict[str, Any]]] = {
+    "directory": {
+        "session_lease_ms_min": 500,
+        "session_lease_ms_max": 10_000,
+        "window": 33,
+        "batch_items": 9,
+        "list_max": 2,
+        "inventory_parts_max": 64,
+        "scan_objects_max": 16,
+        "name_chars_max": 40,
+        "key_chars_max": 200,
+        "group_blocks_max": 6,
+        "drain_moves_max": 1,
+        "backoff_ms_max": 50,
+        "wait_ms_max": 400,
+        "max_step_ms": 300,
+        "high": [800, 1_000],
+        "low": [400, 795],
+        "checks": False,
+        "learns_reuse": False,
+        "weight_size": 0,
+        "weight_coldness": 0,
+        "weight_recompute": 0,
+        "weight_priority": 0,
+        "weight_replicas": 0,
+    },
+    "node": {
+        "local_moves_max": 1,
+        "local_moves_bytes": 8_192,
+        "fetch_chunk": [1, 32],
+        "fetch_bytes": 16,
+        "fetch_tries_max": 2,
+        "stuck_max": 1,
+        "request_blocks_max": 6,
+        "register_ms_max": 100,
+        "release_retry_ms_max": 50,
+        "unreadable_limit_ms": 100,
+    },
+    "client": {
+        "calls_max": 12,
+        "calls_burst": 5,
+        "batch_blocks_max": 3,
+        "locate_max": 2,
+        "aborts_max": 1,
+        "route_attempts": 2,
+        "put_attempts": [1, 2],
+        "node_attempts": 2,
+        "retries_per_s": 20,
+        "backoff_max_ms": 20,
+        "breaker": BreakerLimits(2, pause_ms=20, pause_max_ms=100, spacing_ms=10, probe_ms=100),
+        "write_chunk_bytes": [16, 1_024],
+        "read_chunk_bytes": [16, 1_024],
+        "write_window": 1,
+        "read_window": 1,
+        "chunk_blocks_max": 1,
+        "flight_bytes_max": [16, 1_024],
+    },
+    "constants": {
+        "client.relocation.TRIES_MAX": 2,
+        "client.rpc.FLIGHT_REQUESTS_MAX": 2,
+        "client.runs.HEAD_BYTES_MAX": 1,
+        "directory.context.HOLD_SAMPLE_MAX": 1,
+        "directory.policy.balancing.GROUPS_MAX": 2,
+        "directory.policy.balancing.TRANSFERS_MAX": 1,
+        "directory.policy.prefetch.IN_FLIGHT_MAX": 1,
+        "directory.policy.prefetch.QUEUE_MAX": 2,
+        "directory.policy.read_rates.LISTED_CHAINS_MAX": 1,
+        "directory.policy.reuse_model.HISTORY_MAX": 4,
+        "directory.policy.tenants.TICKETS_MAX": 1,
+        "directory.policy.usage.ANNOUNCED_MAX": 2,
+        "directory.recovery.scans.LOOKUPS_MAX": 2,
+        "node.relaying.RELAYS_MAX": 1,
+        "node.tiering.PROMOTIONS_MAX": 2,
+    },
+}
+"""Settings that fewer seeds draw, because many low limits at once would let little succeed."""
+
 SPLIT_TABLES: Final = {"directory.machine.SPLIT_INTERVAL_BITS": 2, "split_tables.SPLIT_SIZE": 3}
 """Constants that only together split the tables of a small cluster."""
+
+DELETION_LIMITS: Final = {
+    "node.freeing.RUNNING_DELETIONS_MAX": [1, 2],
+    "node.freeing.RETRY_TIMERS_MAX": 1,
+}
+TIER_FEATURES: Final = {
+    "tier_watermarks": [(98, 96), (100, 100), (50, 25)],
+    "header_slots": 1,
+    "overflow": False,
+}
+"""Further fields of `ClusterShape`, as in `FEATURES`."""
 
 
 def has_runs(seed: int) -> bool:
     return seed % 4 == 3
+
+
+def _choose_by_name(seed: int, options: dict[str, Any], percent: int) -> dict[str, Any]:
+    """Draw each option from a stream of its own, so that a new one changes no other draw."""
+    chosen = {}
+    for name, value in options.items():
+        rng = Rng(seed * 7919 + crc32(name.encode()))
+        if rng.random_below(100) < percent:
+            chosen[name] = rng.pick(value) if type(value) is list else value
+    return chosen
 
 
 def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
@@ -123,6 +223,12 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
     )
     if rng.random_below(100) < 10:
         shape.settings["constants"] |= SPLIT_TABLES
+    for part, options in RARE_SETTINGS.items():
+        shape.settings[part] |= _choose_by_name(shape.seed, options, 12)
+    shape.settings["constants"] |= _choose_by_name(shape.seed, DELETION_LIMITS, 35)
+    if shape.ssd:
+        shape.settings["node"] |= _choose_by_name(shape.seed, {"write_behind": True}, 35)
+    shape = evolve(shape, **_choose_by_name(shape.seed, TIER_FEATURES, 20))
     # Groups of more than one block are large enough for streams.
     shape.settings["constants"]["client.rpc.STREAMED_BYTES_MIN"] = 32
     return shape
