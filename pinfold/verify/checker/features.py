@@ -62,7 +62,7 @@ TRANSFER: Final = f"{HOLD} ?NodeNotReady ?NoSpace ?AlreadyThere ?AlreadyEvicting
 COPIES: Final = f"{WRITE} {TRANSFER} ?ManifestMismatch ?TooLarge"
 
 REMOVAL: Final = "UnknownGroup Unreadable Leaving AlreadyEvicting StaleCopy"
-DELETION: Final = f"{REMOVAL} !UnknownGroup"
+DELETION: Final = f"{REMOVAL} !UnknownGroup !empty"
 NODE_LOSS: Final = f"{REMOVAL} NodeNotReady HoldLost DeadlineReached"
 
 FINAL_READ: Final = f"call GetGroup(g) -> ok {READ}"
@@ -114,17 +114,17 @@ FEATURES: Final = {
     "pin": Feature(
         (f"call pin = Pin(g) -> ok {HOLD}",),
         (f"call pin and Unpin(pin.hold) -> ok {RELEASE}",),
-        "Pinned",
+        "!Pinned",
     ),
     "ref": Feature(
         (f"call ref = Ref(g) -> ok {HOLD}",),
         (f"call ref and Unref(ref.hold) -> ok {RELEASE}",),
-        "Referenced",
+        "!Referenced",
     ),
     "prefix_pin": Feature(
-        ("call pins = PinPrefix((g, h), chain=True) -> ok",),
+        ("call pins = PinPrefix((g, h), chain=True) -> ok ?empty",),
         (f"call pins and pins.routes and Unpin(pins.hold, len(pins.routes)) -> ok {RELEASE}",),
-        "Pinned",
+        "!Pinned",
         {"h": "n1"},
     ),
     "stored_chain": Feature(
@@ -140,7 +140,7 @@ FEATURES: Final = {
     ),
     "copies": Feature(
         (f"call put(g, as_setup=True, copies=2) -> ok {COPIES}",),
-        causes="AlreadyThere",
+        causes="!AlreadyThere",
         world=BACKGROUND,
     ),
     "copies_twice": Feature(
@@ -148,28 +148,28 @@ FEATURES: Final = {
             f"call put(g, as_setup=True, copies=3) -> ok {COPIES}",
             f"call put(g, as_setup=True, copies=2) -> ok {COPIES}",
         ),
-        causes="AlreadyThere",
+        causes="!AlreadyThere",
         world={"nodes": {"n3": {}}, **BACKGROUND},
     ),
     "move": Feature(
         (f"call Move(g, n2) -> ok {TRANSFER} ?Pinned",),
-        causes="MoveInProgress AlreadyThere StaleCopy",
+        causes="MoveInProgress !AlreadyThere StaleCopy",
     ),
     "spill": Feature(
-        (f"call put(i, node=n1) -> ok {WRITE}",),
+        (f"call put(i, node=n1) -> ok {WRITE} ?TooLarge",),
         groups={"h": "n1", "i": ""},
         world={**STORE, "overrides": {"directory": {"high": 600, "low": 500}}},
     ),
     "quota": Feature(
         ("call SetLimits('t', quota_bytes=SLOT_BYTES) -> ok",),
-        causes=f"{DELETION} NoSpace !TooLarge",
+        causes=f"{DELETION} !NoSpace !TooLarge",
         groups={"h": "n1"},
         world=BACKGROUND,
     ),
     "drain": Feature(
         ("call Drain(n1) -> ok ?UnknownNode",),
         ("call Drain(n1, on=False) -> ok ?UnknownNode",),
-        "NodeNotReady MoveInProgress AlreadyThere StaleCopy",
+        "!NodeNotReady MoveInProgress !AlreadyThere StaleCopy",
     ),
     "undrain": Feature(("call Drain(n1, on=False) -> ok ?UnknownNode",)),
     "forget": Feature(
