@@ -126,8 +126,14 @@ def test_puts_stay_in_memory_while_pins_fill_the_folder(tmp_path, monkeypatch):
             cache.pin_cache(make_key(name))
         for name in "xyz":
             put_group(cache, name, 300 * 1024)
-            wait_until(is_answered.is_set, "the directory answers a request for space")
-        assert all(cache.find_prefix([make_key(name)]) for name in "abcxyz")
+
+        def list_cached():
+            return [name for name in "abcxyz" if cache.find_prefix([make_key(name)])]
+
+        # An earlier request may have met a put that was not readable yet.
+        is_answered.clear()
+        wait_until(lambda: is_answered.is_set() or len(list_cached()) < 6, "space is requested")
+        assert list_cached() == list("abcxyz")
 
 
 def test_calls_do_not_wait_for_a_hung_disk(tmp_path, monkeypatch):

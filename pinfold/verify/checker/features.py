@@ -3,8 +3,8 @@
 Every feature acts on the group `g`, the first chunk of a chain, which the setup stores on `n1`.
 In a feature's lines, `?REASON` is a refusal that the call may get only if the world's fault, or a
 feature that has already started, `causes` it. Any fault also excuses `??REASON`, which follows from
-the failure of the feature's own write or transfer. `!REASON` is a refusal that the world is meant to
-provoke, so a call may always get it. `!?REASON` is one if a started feature causes it.
+the failure of the feature's own write or transfer. `!REASON` is a refusal that the world is meant
+to provoke, so a call may always get it. `!?REASON` is one if a started feature causes it.
 """
 
 from __future__ import annotations
