@@ -170,6 +170,7 @@ RARE_SETTINGS: Final[dict[str, dict[str, Any]]] = {
         "directory.policy.usage.ANNOUNCED_MAX": 2,
         "directory.recovery.scans.LOOKUPS_MAX": 2,
         "node.relaying.RELAYS_MAX": 1,
+        "node.tier_space.FLUSH_RETRIES_MAX": 1,
         "node.tiering.PROMOTIONS_MAX": 2,
     },
 }
