@@ -68,11 +68,11 @@ from pinfold.core.ids import (
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Symptom, TierFill
 from pinfold.core.requests import NodeStatus
-from pinfold.system.platforms import IS_LINUX
+from pinfold.system.platforms import HAS_LOCAL_CACHE
 from pinfold.verify.machine_states import BadMachine
 from pinfold.verify.machines import MachineResult, check_machine
 
-if TYPE_CHECKING or IS_LINUX:
+if TYPE_CHECKING or HAS_LOCAL_CACHE:
     from pinfold.backends.base import StoreError
     from pinfold.backends.tier import TierError
     from pinfold.client import Connection, connect

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from pinfold.system.linux_flags import O_PATH, SO_PEERCRED, SOCK_NONBLOCK
 from pinfold.transport.envelope import LocalSocket
 
 _CREDENTIALS: Final = struct.Struct("iII")
@@ -25,7 +26,7 @@ _CREDENTIALS: Final = struct.Struct("iII")
 
 
 def read_peer_user(sock: socket.socket) -> int:
-    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    credentials = sock.getsockopt(socket.SOL_SOCKET, SO_PEERCRED, _CREDENTIALS.size)
     _, user, _ = _CREDENTIALS.unpack(credentials)
     return int(user)
 
@@ -51,7 +52,7 @@ def _identify_namespace(kind: str) -> str:
 @contextmanager
 def _pin_path(path: str | Path) -> Iterator[str]:
     """Yield an alias that keeps naming the same file, and that fits into a socket address."""
-    descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    descriptor = os.open(path, O_PATH | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{descriptor}"
     finally:
@@ -92,7 +93,7 @@ def is_within_reach(target: LocalSocket) -> bool:
 def find_connect_error(target: LocalSocket) -> str:
     """Connect to a server's socket and hang up. Return the path with the error, or ""."""
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | SOCK_NONBLOCK) as probe:
             connect_to_owner(probe, target)
     except OSError as error:
         return f"cannot open {target.name!r}: {error.strerror}"
@@ -114,7 +115,7 @@ class SocketFile:
         for each in folder.glob(f"{prefix}*.sock"):
             _remove_if_stale(each)
         self._path = folder / f"{prefix}{os.urandom(8).hex()}.sock"
-        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | SOCK_NONBLOCK)
         with ExitStack() as on_failure:
             on_failure.callback(self.close)
             with _pin_path(folder) as alias:

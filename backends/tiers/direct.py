@@ -11,12 +11,14 @@ import ctypes
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 from pinfold.backends.tier import TierCorrupt
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
 from pinfold.backends.tiers.files import IOV_MAX, Files, skip_bytes, translate_os_errors
+from pinfold.system.file_calls import advise_against_readahead, drop_cached_pages
+from pinfold.system.linux_flags import O_DIRECT
 
 DIRECT_BYTES_MIN: Final = 128 * 2**10
 """Smaller transfers use the page cache, which merges the writes of one batch."""
@@ -58,16 +60,10 @@ def _take_aligned_prefix(views: Sequence[memoryview]) -> list[memoryview]:
     return aligned
 
 
-def _advise_kernel(fd: int, advice: int) -> None:
-    # Always name the whole file, because the kernel keeps a large folio that a range only overlaps.
-    with suppress(OSError):
-        os.posix_fadvise(fd, 0, 0, advice)
-
-
 class DirectFiles(Files):
     """A `Files` implementation that leaves only unsynced writes in the page cache."""
 
-    _has_direct_io = True
+    _has_direct_io = bool(O_DIRECT)
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
@@ -96,7 +92,7 @@ class DirectFiles(Files):
                 return
             fd = os.open(self._path_of(name), os.O_RDONLY | os.O_CLOEXEC)
             try:
-                _advise_kernel(fd, os.POSIX_FADV_RANDOM)  # readahead would read other copies
+                advise_against_readahead(fd)  # readahead would read other copies
                 while queue:
                     count = os.preadv(fd, queue[:IOV_MAX], offset)
                     if not count:
@@ -107,7 +103,7 @@ class DirectFiles(Files):
                     offset += count
                     queue = skip_bytes(queue, count)
             finally:
-                _advise_kernel(fd, os.POSIX_FADV_DONTNEED)
+                drop_cached_pages(fd)
                 os.close(fd)
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
@@ -117,7 +113,7 @@ class DirectFiles(Files):
 
     def sync(self, name: str) -> None:
         super().sync(name)
-        _advise_kernel(self._open_files[name], os.POSIX_FADV_DONTNEED)
+        drop_cached_pages(self._open_files[name])
 
     def _transfer_directly(
         self,
@@ -134,7 +130,7 @@ class DirectFiles(Files):
             if sum(map(len, aligned)) < DIRECT_BYTES_MIN:
                 break
             try:
-                fd = os.open(self._path_of(name), mode | os.O_DIRECT | os.O_CLOEXEC)
+                fd = os.open(self._path_of(name), mode | O_DIRECT | os.O_CLOEXEC)
                 try:
                     count = call(fd, aligned, offset)
                 finally:

@@ -7,7 +7,6 @@ folder. Every call is complete when it returns: short reads and writes are conti
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import stat
@@ -15,13 +14,19 @@ import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from typing import Final
 
 from pinfold.backends.locks import LockHeld, WriterLock
 from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
+from pinfold.system.file_calls import (
+    advise_against_readahead,
+    allocate_range,
+    call_fallocate,
+    sync_deletions,
+)
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
@@ -50,12 +55,6 @@ def disable_readahead() -> Iterator[None]:
         _may_read_ahead.reset(token)
 
 
-@cache
-def _load_libc() -> ctypes.CDLL:
-    """Load the C library on first use, because the simulator imports this module on any system."""
-    return ctypes.CDLL(None, use_errno=True)
-
-
 def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> TierError:
     message = f"{action}: {error.strerror or error}"
     if error.errno in NO_SPACE_ERRNOS:
@@ -71,17 +70,6 @@ def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]
         yield
     except OSError as error:
         raise to_tier_error(error, action, definite=definite) from error
-
-
-def call_fallocate(fd: int, mode: int, offset: int, length: int) -> int:
-    """Call fallocate(2), and return 0 or the error number."""
-    failed = _load_libc().fallocate(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length))
-    return ctypes.get_errno() if failed else 0
-
-
-def _call_syncfs(fd: int) -> None:
-    if _load_libc().syncfs(fd):
-        raise OSError(code := ctypes.get_errno(), os.strerror(code))
 
 
 def skip_bytes(views: list[memoryview], count: int) -> list[memoryview]:
@@ -271,8 +259,7 @@ class Files:
             fd = os.open(self._path_of(name), os.O_RDONLY | os.O_CLOEXEC)
             try:
                 if not _may_read_ahead.get():
-                    with suppress(OSError):
-                        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+                    advise_against_readahead(fd)
                 yield partial(self._read_exactly, fd, name)
             finally:
                 os.close(fd)
@@ -329,7 +316,7 @@ class Files:
                 if not self._has_fallocate and (code := call_fallocate(fd, 0, offset, 1)):
                     raise OSError(code, os.strerror(code))
                 self._has_fallocate = True
-                os.posix_fallocate(fd, offset, size)
+                allocate_range(fd, offset, size)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
                 raise
@@ -365,7 +352,7 @@ class Files:
 
     def sync_file_system(self) -> None:
         """Make all changes durable, including the holes that deletions have punched."""
-        self._sync_folder(_call_syncfs)
+        self._sync_folder(sync_deletions)
 
     def _sync_folder(self, sync: Callable[[int], None]) -> None:
         with translate_os_errors(f"syncing the directory {self.directory}", definite=False):

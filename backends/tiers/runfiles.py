@@ -27,9 +27,9 @@ from attrs import define, field
 from pinfold.backends.tier import TierError, TierIo
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
 from pinfold.backends.tiers.direct import DirectFiles, align_up
-from pinfold.backends.tiers.files import call_fallocate as _fallocate
 from pinfold.backends.tiers.files import translate_os_errors
 from pinfold.core.split_tables import SplitTable
+from pinfold.system.file_calls import call_fallocate as _fallocate
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")

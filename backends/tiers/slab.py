@@ -40,6 +40,7 @@ from pinfold.core.effects import Instance
 from pinfold.core.ids import NO_RUN, SLOT_BYTES, CopyId, GroupId, NodeName, Runs, manifest_hash
 from pinfold.core.runs import get_chunk_manifest
 from pinfold.core.split_tables import split_if_large
+from pinfold.system.linux_flags import MADV_DONTDUMP
 
 _MAGIC: Final = b"pinslab2"
 _HEADER: Final = struct.Struct("<8s2Q64p")
@@ -114,7 +115,7 @@ class Slab:
             raise ValueError(
                 "the shared memory layout is incompatible with this version of pinfold"
             )
-        self.memory.madvise(mmap.MADV_DONTDUMP)  # a core file would hold every tenant's data
+        self.memory.madvise(MADV_DONTDUMP)  # a core file would hold every tenant's data
         self.node = NodeName(name.decode())
         self.promotions = PromotionList(view[_HEADER.size : _HEADER.size + LIST_BYTES])
         rows, index, data_offset = _compute_section_offsets(self.slots, size)
@@ -309,7 +310,7 @@ def create_memfd(name: str) -> int:
     running system supports it.
     """
     if hasattr(os, "memfd_create"):
-        return os.memfd_create(name, _MEMFD_FLAGS)
+        return int(os.memfd_create(name, _MEMFD_FLAGS))
     descriptor = int(ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MEMFD_FLAGS))
     if descriptor < 0:
         error = ctypes.get_errno()

@@ -16,7 +16,6 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -31,6 +30,7 @@ from pinfold.loops.client.submitter import CallSubmitter
 from pinfold.loops.interrupts import wait_for_all
 from pinfold.loops.streams.callers import WAITING_CALLER, Caller
 from pinfold.system.clock import monotonic_ms
+from pinfold.system.wakeups import Wakeup
 from pinfold.transport.base import MisuseError, SharedMappings
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class CallRunner(CallSubmitter):
         """The thread that advances the calls, or None if there is none."""
         self._process = os.getpid()
         self._this_thread = _ThreadState()
-        self._completion_fd = -1
+        self._completion_wakeup: Wakeup | None = None
         self._completed_calls: deque[futures.Future[Any]] = deque()
 
     @abstractmethod
@@ -177,7 +177,7 @@ class CallRunner(CallSubmitter):
 
         Does nothing unless `fileno` has been called.
         """
-        if self._completion_fd >= 0:
+        if self._completion_wakeup is not None:
             answer.add_done_callback(self._signal_completion)
         return answer
 
@@ -186,19 +186,21 @@ class CallRunner(CallSubmitter):
 
         Completed calls are tracked only after the first call of this method.
         """
-        if self._completion_fd < 0:
-            self._completion_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            weakref.finalize(self, os.close, self._completion_fd)
-        return self._completion_fd
+        return self._open_completion_wakeup().fd
+
+    def _open_completion_wakeup(self) -> Wakeup:
+        if self._completion_wakeup is None:
+            self._completion_wakeup = Wakeup()
+            weakref.finalize(self, self._completion_wakeup.close)
+        return self._completion_wakeup
 
     def take_completed_calls(self) -> list[futures.Future[Any]]:
-        with suppress(BlockingIOError):
-            os.eventfd_read(self.fileno())
+        self._open_completion_wakeup().clear()
         return [self._completed_calls.popleft() for _ in range(len(self._completed_calls))]
 
     def _signal_completion(self, answer: futures.Future[Any]) -> None:
         self._completed_calls.append(answer)
-        os.eventfd_write(self._completion_fd, 1)
+        self._open_completion_wakeup().set()
 
     def wait(self, answer: CallFuture, timeout_ms: int) -> Any:
         """Wait for a call and return its result, or raise its exception.

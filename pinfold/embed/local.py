@@ -58,6 +58,8 @@ from pinfold.metrics.traces import make_tracer
 from pinfold.settings.plugins import choose_disk_opener
 from pinfold.settings.sources import load
 from pinfold.system.clock import monotonic, monotonic_us, wall_time_ns
+from pinfold.system.platforms import require_linux
+from pinfold.system.wakeups import Wakeup
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
 from pinfold.transport.huge_pages import map_huge_pages
@@ -237,11 +239,11 @@ class _LocalWire(_InMemoryTransport):
         self._open_disk = choose_disk_opener(settings, default_opener)
         self._order_file: OrderFile | None = None
         self._lock = Lock()  # guards the wakeup descriptor
-        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup = Wakeup()
         # Use poll(2): a server may have thousands of descriptors, and `select.select` rejects any
         # above 1023.
         self._poller = select.poll()
-        self._poller.register(self._wakeup_fd, select.POLLIN)
+        self._poller.register(self._wakeup.fd, select.POLLIN)
         self._host = _Host()
         self.is_closed = False
         self.log = make_log("local", level="error" if path is None else "warning")
@@ -350,10 +352,9 @@ class _LocalWire(_InMemoryTransport):
         return "" if record is None else record.spec.checksum
 
     def _make_dram_tier(self, slots: int) -> ByteTier:
-        """Build the DRAM tier. If numpy is installed, it is a slab that callers can read
-        directly.
-        """
+        """Build the DRAM tier. On Linux with numpy, it is a slab that callers can read directly."""
         try:
+            require_linux("a slab")
             from pinfold.backends.tiers.dram import DramTier
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
@@ -440,10 +441,9 @@ class _LocalWire(_InMemoryTransport):
             alarms.append(self._order_file.find_due_ms(self._directory.machine))
         due_times = [due for due in alarms if due is not None]
         wait_ms = max(0, min([timeout_ms, *[due - self._now_ms() for due in due_times]]))
-        if self._wakeup_fd not in self._poll_ready_fds(wait_ms):
+        if self._wakeup.fd not in self._poll_ready_fds(wait_ms):
             return False
-        with suppress(BlockingIOError):
-            os.eventfd_read(self._wakeup_fd)
+        self._wakeup.clear()
         return True
 
     def _poll_ready_fds(self, wait_ms: int) -> list[int]:
@@ -462,13 +462,11 @@ class _LocalWire(_InMemoryTransport):
         reused.
         """
         with self._lock:
-            if self._wakeup_fd >= 0:
-                os.eventfd_write(self._wakeup_fd, 1)
+            self._wakeup.set()
 
     def _close_wakeup_fd(self) -> None:
         with self._lock:
-            os.close(self._wakeup_fd)
-            self._wakeup_fd = -1
+            self._wakeup.close()
 
     def close(self) -> int:
         """Shut the node down, flushing memory-only groups to its disk tier if it has one."""

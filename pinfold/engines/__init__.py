@@ -4,6 +4,7 @@ Each engine imports its own adapter through its configuration: `vllm`, `sglang`,
 `lmcache`. All other modules and packages depend on no engine.
 """
 
-from pinfold.system.platforms import require_linux
+from pinfold.system.platforms import HAS_LOCAL_CACHE, require_linux
 
-require_linux(__name__)
+if not HAS_LOCAL_CACHE:
+    require_linux(__name__)

@@ -1,7 +1,7 @@
 """The platform check.
 
-`pinfold.core` and `pinfold.verify` are portable; servers and clients use epoll, eventfd, memfd and
-file locks.
+`pinfold.core` and `pinfold.verify` are portable. `LocalCache` also runs on macOS (`file_calls.py`,
+`wakeups.py`). Servers and their clients use epoll, eventfd and memfd.
 """
 
 import sys
@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import Final
 
 IS_LINUX: Final = sys.platform.startswith("linux") and find_spec("fcntl") is not None
+HAS_LOCAL_CACHE: Final = IS_LINUX or (sys.platform == "darwin" and find_spec("fcntl") is not None)
 
 
 class NeedsLinux(ImportError):

@@ -70,7 +70,7 @@ def test_erasure_counts_only_after_the_disk_has_synced(tmp_path, monkeypatch):
         if error := outcomes.pop():
             raise error
 
-    monkeypatch.setattr(files, "_call_syncfs", sync)
+    monkeypatch.setattr(files, "sync_deletions", sync)
     with closing(SsdTier(tmp_path)) as tier:
         eraser = Eraser([tier], errors.append)
         erased = []

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from pinfold.engines.versions import explain_import_errors
 from pinfold.engines.vllm.tested import TESTED
+from pinfold.system.platforms import require_linux
+
+require_linux(__name__)
 
 with explain_import_errors("vLLM", "vllm", TESTED):
     from pinfold.engines.vllm import connector, internals, manager, spec, worker
