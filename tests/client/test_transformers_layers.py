@@ -194,3 +194,21 @@ def test_only_the_last_window_of_a_hit_goes_to_the_device():
         WINDOW - 1,
         160,
     ] * 2
+
+
+@pytest.mark.parametrize("name", ["LFM2", "Gemma-4-large"])
+def test_warning_names_the_version_that_a_model_needs(cache, monkeypatch, caplog, name):
+    def make_past_of_old_version(self):
+        past = import_module("transformers").DynamicCache(config=self.text_config)
+        if name == "LFM2":
+            del past.layers[0].cumulative_length_linear
+        else:
+            past.layers.clear()
+        return past
+
+    target = "pinfold.engines.transformers.live_model.LiveModel.make_past"
+    monkeypatch.setattr(target, make_past_of_old_version)
+    cached = wrap_model(name, cache)
+    assert [ask(cached, FIRST).hit for _ in range(2)] == [0, 0]
+    (warning,) = list_engine_warnings(caplog)
+    assert "need transformers 5.26" in warning

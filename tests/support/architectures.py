@@ -102,6 +102,8 @@ GEMMA3_ROPE = {
     }
 }
 GEMMA4 = SLIDING | SHARED_KV | {"global_head_dim": 32}
+GEMMA4_UNIFIED = SLIDING | {"global_head_dim": 32}
+LFM3 = SLIDING | {"layer_types": ["conv", "sliding_attention", "conv", "full_attention"]}
 GEMMA4_VISION = {"vision_config": VISION | {"num_key_value_heads": 2}}
 
 POPULAR = {
@@ -126,6 +128,9 @@ POPULAR = {
         "gemma3", SLIDING | GEMMA3_ROPE, {"vision_config": VISION, "mm_tokens_per_image": 4}
     ),
     "Gemma-4": Architecture("gemma4", GEMMA4, GEMMA4_VISION),
+    "Gemma-4-12B": Architecture("gemma4_unified", GEMMA4_UNIFIED, {}),
+    "Granite-SWA": Architecture("granite_swa", SLIDING),
+    "LFM3": Architecture("lfm3", LFM3),
     "Ministral-3": Architecture(
         "mistral3",
         {"model_type": "ministral3"} | make_rope("yarn", llama_4_scaling_beta=0.1, **SCALED),
@@ -162,6 +167,7 @@ OTHERS = {
         | {"laurel_rank": 4, "activation_sparsity_pattern": [0.95, 0.0, 0.0, 0.0]},
     ),
     "Gemma-4-text": Architecture("gemma4_text", GEMMA4),
+    "Gemma-4-12B-text": Architecture("gemma4_unified_text", GEMMA4_UNIFIED),
     "Gemma-4-large": Architecture(
         "gemma4",
         GEMMA4

@@ -16,10 +16,12 @@ from attrs import evolve
 
 from pinfold.client.keys import chain_keys
 from pinfold.core.ids import Key, Layout
+from pinfold.engines.transformers.costs import PIECE_TOKENS, is_prefix_worth_using
 from pinfold.engines.transformers.layers import (
     TOKEN_DIM,
     Tensors,
     WindowHistory,
+    release_dropped_tokens,
     slice_tokens,
     split_into_chunks,
     view_as_block,
@@ -51,7 +53,7 @@ class CachedCall:
         if self._format.states:
             del self._chain[prompt.reusable_tokens // chunk_tokens :]
         self._past = model.make_past()
-        self._histories = {number: WindowHistory() for number in self._format.windows}
+        self._histories: dict[int, WindowHistory] = {}
         self._loaded_tokens = 0
         self._prefilled_tokens = 0
         self._stored_chunks = 0
@@ -80,11 +82,13 @@ class CachedCall:
         return [_make_state_key(self._chain[chunks - 1], layer) for layer in self._format.states]
 
     def load(self) -> int:
-        """Load the longest prefix that arrives, and return its length in tokens."""
+        """Load the longest prefix that arrives, if it saves time. Return its length in tokens."""
         usable = len(self._chain)
         if self._format.kv:
             usable = self._transfers.find_prefix(self._chain, needs_state=bool(self._format.states))
             self._stored_chunks = usable
+        if not self._is_hit_worth_using(usable):
+            return 0  # the lookup has counted as a use
         state_ends = []
         if self._format.states:
             state_ends = self._find_states(usable)
@@ -94,7 +98,7 @@ class CachedCall:
             kv, buffers = self._format.allocate_kv(usable, self._chunk_tokens)
             arrived = self._transfers.load(self._chain[:usable], buffers)
             if arrived < usable:
-                usable = arrived
+                usable = arrived if self._is_hit_worth_using(arrived) else 0
                 self._stored_chunks = arrived
         if self._format.states:
             usable = self._load_last_state([end for end in state_ends if end <= usable])
@@ -104,6 +108,20 @@ class CachedCall:
         self._loaded_tokens = tokens
         self._prefilled_tokens = tokens
         return tokens
+
+    def _is_hit_worth_using(self, chunks: int) -> bool:
+        hit = chunks * self._chunk_tokens
+        shared = len(self._prompt.tokens)
+        config = self._model.text_config
+        return self._is_worth_sharing() and is_prefix_worth_using(config, self._format, hit, shared)
+
+    def _is_worth_sharing(self) -> bool:
+        """Return whether a batch should compute its shared tokens apart from the others."""
+        prompt = self._prompt
+        if any(prompt.paddings):  # padding needs a mask in any case
+            return True
+        config = self._model.text_config
+        return is_prefix_worth_using(config, self._format, len(prompt.tokens), prompt.width)
 
     def _find_states(self, chunks: int) -> list[int]:
         """Return the numbers of chunks, up to `chunks`, after which a state is cached."""
@@ -121,6 +139,8 @@ class CachedCall:
             buffers = [[view_as_block(layer)] for layer in states]
             if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
                 self._format.restore_states(self._past, states, end * self._chunk_tokens)
+                # A lookup counts as a use at once. A read might not before the process exits.
+                self._transfers.find_prefix(self._make_state_keys(end), needs_state=True)
                 return end
         return 0
 
@@ -128,20 +148,25 @@ class CachedCall:
         """Return the result of `generate`, which has all its arguments except the cache."""
         self._model.reset_position_offset()
         if self._prompt.is_single:
-            return self._generate_one(generate)
+            return self._generate_and_store(generate)
         if not self._chain:
             return generate()
+        if not self._is_worth_sharing():
+            return self._generate_and_store(generate)
         with self._watch_layers():
             self._prefill_and_store_states()
             self._prefill(self._prompt.reusable_tokens)
         self._store()
         self._expand_to_all_sequences()
+        if not any(self._prompt.paddings):
+            self._prefill_all_but_last_piece()
         return generate(**{self._model.cache_argument: self._past})
 
-    def _generate_one(self, generate: Callable[..., Any]) -> Any:
+    def _generate_and_store(self, generate: Callable[..., Any]) -> Any:
         try:
             with self._watch_layers():
                 self._prefill_and_store_states()
+                self._prefill_all_but_last_piece()
                 output = generate(**{self._model.cache_argument: self._past})
             # The next prompt of a chat contains the reply. Its last token has no KV yet.
             computed = getattr(output, "sequences", output)[0, :-1].tolist()
@@ -170,24 +195,50 @@ class CachedCall:
         first_layer = min(self._format.kv, default=0)
 
         def watch(keys: Any, values: Any, layer_idx: int, *args: Any, **kwargs: Any) -> Any:
-            if layer_idx in self._histories:
-                self._histories[layer_idx].append(keys, values)
+            if layer_idx in self._format.windows:
+                self._record_window(layer_idx, keys, values)
             is_prefill = keys is not None and keys.shape[TOKEN_DIM] > 1
             if (is_prefill or layer_idx == first_layer) and weights.have_adapters_switched():
                 self.has_model_changed = True
-            return update(keys, values, layer_idx, *args, **kwargs)
+            result = update(keys, values, layer_idx, *args, **kwargs)
+            if is_prefill and layer_idx in self._histories:
+                release_dropped_tokens(self._past.layers[layer_idx])
+            return result
 
-        if self._histories or weights.switches:
+        if self._format.windows or weights.switches:
             self._past.update = watch
         try:
             yield
         finally:
             vars(self._past).pop("update", None)  # the caller may get this cache, and use it
 
+    def _record_window(self, number: int, keys: torch.Tensor, values: torch.Tensor) -> None:
+        """Add KV to a layer's history, which starts when its window is about to drop a token."""
+        if number not in self._histories:
+            layer = self._past.layers[number]
+            length = layer.get_seq_length()
+            if length + keys.shape[TOKEN_DIM] < self._format.windows[number]:
+                return
+            history = WindowHistory()
+            if length > self._loaded_tokens:
+                pair = layer.keys, layer.values
+                history.append(*slice_tokens(pair, self._loaded_tokens, length))
+            self._histories[number] = history
+        self._histories[number].append(keys, values)
+
     def _prefill(self, end: int) -> None:
-        if end > self._prefilled_tokens:
-            self._model.prefill(self._past, self._prompt.tokens[:end], self._prefilled_tokens)
-            self._prefilled_tokens = end
+        """Compute the shared tokens up to `end`. Only the first pass may exceed a piece."""
+        while (start := self._prefilled_tokens) < end:
+            stop = min(end, start + PIECE_TOKENS) if start else end
+            self._model.prefill(self._past, [self._prompt.tokens[start:stop]], start)
+            self._prefilled_tokens = stop
+
+    def _prefill_all_but_last_piece(self) -> None:
+        """Continue unpadded sequences after a prefix, because `generate` would take one pass."""
+        while 0 < (start := self._prefilled_tokens) < self._prompt.width - PIECE_TOKENS:
+            stop = start + PIECE_TOKENS
+            self._model.prefill(self._past, [row[start:stop] for row in self._prompt.rows], start)
+            self._prefilled_tokens = stop
 
     def _prefill_and_store_states(self) -> None:
         for end in self._choose_state_ends() if self._format.states else ():
@@ -238,7 +289,8 @@ class CachedCall:
             # An exception may have ended the prefill before this layer, or between its K and V.
             if not pair or not all(each.numel() for each in pair):
                 return []
-            layers.append(slice_tokens(pair, start - offset, end - offset))
+            first_row = [each[:1] for each in pair]
+            layers.append(slice_tokens(first_row, start - offset, end - offset))
         return split_into_chunks(layers, self._chunk_tokens)
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import torch
 
 from pinfold.engines.transformers.models import Uncacheable
+from pinfold.system.linux_flags import MADV_HUGEPAGE
 
 LAYER_CLASSES: Final = frozenset(
     {
@@ -61,8 +62,8 @@ class TensorFormat(NamedTuple):
         if self.device != HOST:
             return torch.empty(self.shape, dtype=self.dtype, device=self.device)
         memory = mmap.mmap(-1, self.size_bytes, mmap.MAP_PRIVATE)
-        with suppress(OSError, AttributeError):
-            memory.madvise(mmap.MADV_HUGEPAGE)
+        with suppress(OSError):
+            memory.madvise(MADV_HUGEPAGE)
         return torch.frombuffer(memory, dtype=self.dtype).view(self.shape)
 
 
@@ -99,12 +100,7 @@ class CacheFormat:
             if number in self.windows:  # only the last window goes to the device
                 resized = [each._replace(device=HOST) for each in resized]
             formats.append(resized)
-        first = formats[0][0]
-        if all(pair == [first, first] for pair in formats):
-            # Uniform layers share a tensor, so that loading a chunk takes one copy.
-            combined = first._replace(shape=(len(formats), 2, *first.shape)).allocate()
-            views = torch.split(combined.view(torch.uint8), chunk_tokens, dim=-2)
-            return [pair.unbind() for pair in combined], views
+        # The next pass copies each layer, and can free the original only if it is separate.
         layers: list[Tensors] = [[each.allocate() for each in pair] for pair in formats]
         return layers, split_into_chunks(layers, chunk_tokens)
 
@@ -139,7 +135,7 @@ class CacheFormat:
         return [list(_get_states(past.layers[number]).values()) for number in self.states]
 
     def pad_kv(self, past: Any, paddings: list[int], columns: int) -> list[Tensors]:
-        """Return the first columns of a batch whose rows have the KV of `past` after padding."""
+        """Move the KV of `past` behind each row's padding, and return the batch's first columns."""
 
         def pad(tensor: torch.Tensor) -> torch.Tensor:
             _, heads, _, width = tensor.shape
@@ -148,13 +144,25 @@ class CacheFormat:
                 rows[row, :, padding:] = tensor[0, :, : max(0, columns - padding)]
             return rows
 
-        layers = [past.layers[number] for number in self.kv]
-        return [(pad(layer.keys), pad(layer.values)) for layer in layers]
+        padded: list[Tensors] = []
+        for number in self.kv:
+            layer = past.layers[number]
+            padded.append((pad(layer.keys), pad(layer.values)))
+            layer.keys = layer.values = None
+        return padded
+
+
+def check_version_supports_layers(past: Any) -> None:
+    """Raise `Uncacheable` if an empty cache has the form of an older version of transformers."""
+    has_old_states = any(
+        hasattr(layer, "conv_states") and not hasattr(layer, "cumulative_length_linear")
+        for layer in past.layers
+    )
+    if has_old_states or not past.layers:
+        raise Uncacheable("this model's layers need transformers 5.26 or later")
 
 
 def _get_states(layer: Any) -> dict[tuple[str, int], torch.Tensor]:
-    if hasattr(layer, "conv_states") and not hasattr(layer, "cumulative_length_linear"):
-        raise Uncacheable("this version of transformers keeps recurrent states in another form")
     return {
         (table, index): state
         for table in STATE_SETTERS
@@ -188,6 +196,12 @@ class WindowHistory:
             # In this order, an interrupt may lose the last tokens, but never repeats them.
             self._recent = []
             self._older.append(downloaded)
+
+
+def release_dropped_tokens(layer: Any) -> None:
+    """Copy a sliding window, which is a view that keeps all tokens of the last pass in memory."""
+    layer.keys = layer.keys.clone()
+    layer.values = layer.values.clone()
 
 
 def _concatenate(steps: list[Tensors]) -> Tensors:

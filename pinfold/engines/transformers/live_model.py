@@ -23,7 +23,7 @@ from pinfold.engines.transformers.attributes import (
     find_edited_attributes,
     read_default_attributes,
 )
-from pinfold.engines.transformers.layers import CacheFormat
+from pinfold.engines.transformers.layers import CacheFormat, check_version_supports_layers
 from pinfold.engines.transformers.models import (
     Uncacheable,
     find_reason_not_to_reuse,
@@ -63,6 +63,10 @@ class LiveModel:
         self.cache_argument = "cache" if "cache" in self._arguments else "past_key_values"
         self.latest_state: ModelState | None = None
 
+    @property
+    def text_config(self) -> Any:
+        return self._model.config.get_text_config(decoder=True)
+
     def forget_weights(self) -> None:
         self._weights = LiveWeights(self._model)
 
@@ -73,7 +77,8 @@ class LiveModel:
         if state is None or state.digest != digest:
             # The configuration does not reliably give the shapes.
             past = self.make_past()
-            self.prefill(past, [0], start=0)
+            check_version_supports_layers(past)
+            self.prefill(past, [[0]], start=0)
             identity = Identity(LOCAL, parts, lambda: Weights(LOCAL, weights.digest), log=self._log)
             limit = find_token_limit(parts["config"])
             state = ModelState(digest, weights, identity, CacheFormat(past), limit)
@@ -98,7 +103,7 @@ class LiveModel:
         parts = {
             "engine": self._engine,
             "config": fields,
-            "attention": model.config.get_text_config(decoder=True)._attn_implementation,
+            "attention": self.text_config._attn_implementation,
             "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device),
             "device": device,
             "adapters": {
@@ -120,17 +125,18 @@ class LiveModel:
     def make_past(self) -> Any:
         return _transformers.DynamicCache(config=self._model.config)
 
-    def prefill(self, past: Any, tokens: list[int], start: int) -> None:
-        """Compute `tokens[start:]` into a cache that has the tokens before them."""
+    def prefill(self, past: Any, rows: list[list[int]], start: int) -> None:
+        """Compute rows of tokens into a cache that has the `start` tokens before each."""
         device = self._model.device
+        end = start + len(rows[0])
         optional = {
-            "attention_mask": torch.ones((1, len(tokens)), dtype=torch.long, device=device),
-            "position_ids": torch.arange(start, len(tokens), device=device)[None],
+            "attention_mask": torch.ones((len(rows), end), dtype=torch.long, device=device),
+            "position_ids": torch.arange(start, end, device=device).repeat(len(rows), 1),
             "logits_to_keep": 1,
         }
         arguments = {name: value for name, value in optional.items() if name in self._arguments}
         arguments[self.cache_argument] = past
-        ids = torch.tensor([tokens[start:]], device=device)
+        ids = torch.tensor(rows, device=device)
         with torch.no_grad():
             self._model(input_ids=ids, use_cache=True, **arguments)
 

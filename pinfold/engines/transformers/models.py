@@ -14,20 +14,20 @@ MODEL_TYPES: Final = frozenset(
     """
     apertus apertus1p5_text arcee aria_text axk1 biogpt bitnet bloom codegen cohere cohere2 ctrl
     dbrx deepseek_v2 deepseek_v3 diffllama dots1 ernie4_5 ernie4_5_moe exaone exaone4 falcon
-    falcon_h1 flex_olmo gemma gemma2 gemma3_text gemma3n_text gemma4_text glm glm4 glm4_moe
-    glm4_moe_lite gpt2 gpt_bigcode gpt_neo gpt_neox gpt_neox_japanese gpt_oss gptj granite
-    granitemoe granitemoehybrid granitemoeshared helium hunyuan_v1_dense hunyuan_v1_moe hy_v3
-    hyperclovax internlm3 iquestcoder jais2 jetmoe lfm2 lfm2_moe llama llama4_text longcat_flash
-    mamba2 mellum minicpm3 minicpm5_moe minimax_m2 ministral ministral3 mistral mixtral mpt nanochat
-    nemotron nemotron_h olmo olmo2 olmo3 olmo_hybrid olmoe opt param2moe persimmon phi phi3 qwen2
-    qwen2_moe qwen3 qwen3_5_moe_text qwen3_5_text qwen3_moe qwen3_next sarvam_mla sarvam_moe
-    seed_oss smollm3 solar_open stablelm starcoder2 xglm youtu
+    falcon_h1 flex_olmo gemma gemma2 gemma3_text gemma3n_text gemma4_text gemma4_unified_text glm
+    glm4 glm4_moe glm4_moe_lite gpt2 gpt_bigcode gpt_neo gpt_neox gpt_neox_japanese gpt_oss gptj
+    granite granite_swa granitemoe granitemoehybrid granitemoeshared helium hunyuan_v1_dense
+    hunyuan_v1_moe hy_v3 hyperclovax internlm3 iquestcoder jais2 jetmoe lfm2 lfm2_moe lfm3 llama
+    llama4_text longcat_flash mamba2 mellum minicpm3 minicpm5_moe minimax_m2 ministral ministral3
+    mistral mixtral mpt nanochat nemotron nemotron_h olmo olmo2 olmo3 olmo_hybrid olmoe opt
+    param2moe persimmon phi phi3 qwen2 qwen2_moe qwen3 qwen3_5_moe_text qwen3_5_text qwen3_moe
+    qwen3_next sarvam_mla sarvam_moe seed_oss smollm3 solar_open stablelm starcoder2 xglm youtu
     """.split()  # noqa: SIM905  one name per line would take 80 lines
 )
 """Causal models. A test compares each one's logits with and without the cache."""
 MULTIMODAL_TYPES: Final = frozenset(
     """
-    gemma3 gemma4 llava mistral3 qwen2_5_vl qwen3_5 qwen3_5_moe qwen3_vl qwen3_vl_moe
+    gemma3 gemma4 gemma4_unified llava mistral3 qwen2_5_vl qwen3_5 qwen3_5_moe qwen3_vl qwen3_vl_moe
     """.split()  # noqa: SIM905
 )
 """Models that pass a text prompt to their own causal model, or to one above. Tested alike."""

@@ -34,6 +34,8 @@ class Prompt(NamedTuple):
     """For each sequence, the length of the padding on its left."""
     width: int
     """The length of each row, with its padding."""
+    rows: list[list[int]]
+    """For each sequence, its tokens after the padding."""
 
     @property
     def is_single(self) -> bool:
@@ -74,6 +76,7 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
         tokens=_find_shared_prefix(rows),
         paddings=[padding for padding in paddings for _ in samples],
         width=ids.shape[1],
+        rows=[row for row in rows for _ in samples],
     )
 
 

@@ -1,0 +1,42 @@
+"""Estimates whether continuing after a prefix is faster than computing the whole prompt.
+
+With an empty cache, transformers' default attention uses a causal kernel. After a prefix it needs a
+mask, which slows all remaining tokens. Costs are one layer's multiplications, fitted on a CPU.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from pinfold.engines.transformers.layers import CacheFormat
+
+PIECE_TOKENS: Final = 1_024
+"""The longest pass after a prefix. Its mask has this many entries for each token before it."""
+SHORT_TOKENS: Final = 2_048
+"""A prefix is always used if at most this many tokens follow it."""
+MATRICES_PER_LAYER: Final = 10
+"""A usual layer's active weights, in squares of the hidden size."""
+MASKED_ATTENTION_FACTOR: Final = 1.2
+MASK_ENTRY_COST: Final = 180
+
+
+def is_prefix_worth_using(config: Any, layers: CacheFormat, prefix: int, total: int) -> bool:
+    """Return whether a prompt of `total` tokens should continue after its first `prefix`."""
+    rest = total - prefix
+    if rest <= SHORT_TOKENS or not _has_causal_shortcut(config, layers, total):
+        return True
+    keys, values = next(iter(layers.kv.values()))
+    token_cost: int = MATRICES_PER_LAYER * config.hidden_size**2
+    pair_cost: int = config.num_attention_heads * (keys.shape[-1] + values.shape[-1])
+    masked_pair_cost = MASKED_ATTENTION_FACTOR * pair_cost + MASK_ENTRY_COST
+    # With a mask, a token is also paired with the later ones of its piece.
+    masked_pairs = rest * (prefix + total + PIECE_TOKENS) / 2
+    with_prefix = rest * token_cost + masked_pairs * masked_pair_cost
+    without_prefix = total * token_cost + total**2 / 2 * pair_cost
+    return with_prefix <= without_prefix
+
+
+def _has_causal_shortcut(config: Any, layers: CacheFormat, total: int) -> bool:
+    """Return whether a miss needs no mask. With recurrent layers, it pauses to store states."""
+    fills_window = any(window <= total for window in layers.windows.values())
+    return config._attn_implementation == "sdpa" and not layers.states and not fills_window
