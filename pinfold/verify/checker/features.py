@@ -86,7 +86,7 @@ def _make_restore(source: str) -> Feature:
     restore = f"call Send('directory/0', Restart('{source}', restore=True)) -> ok"
     forgets_purges = "" if source == "current" else "!BadRequest"
     forgets_nodes = "UnknownNode" if source == "blank" else ""
-    causes = f"{NODE_LOSS} SessionEnded {forgets_purges} {forgets_nodes}"
+    causes = f"{NODE_LOSS} SessionEnded UnknownHold {forgets_purges} {forgets_nodes}"
     # The first command after a restore finds its session ended. Unless a spare command can take
     # that refusal, the next feature never starts.
     reconnect = "call ReleaseRequest('none') -> ok !SessionEnded | call list() -> ok"
