@@ -16,10 +16,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.bounds import (
-    check_floor,
-    check_no_regression,
-)
+from benchmarks.bounds import check_floor, check_no_regression
 from benchmarks.last_release import VERSION, find_released_tree
 from benchmarks.loads import choose_total_bytes
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, log_progress, measure_in_turns

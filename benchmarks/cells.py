@@ -8,9 +8,7 @@ from itertools import count
 from statistics import median
 
 import pinfold
-from benchmarks.bounds import (
-    check_ceiling,
-)
+from benchmarks.bounds import check_ceiling
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import RunSize, SectionResult, Table, measure_in_turns
 from pinfold.core.runs import RECOMMENDED_RUN

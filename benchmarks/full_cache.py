@@ -25,11 +25,7 @@ from statistics import median
 
 import pinfold
 from benchmarks import loads, peers
-from benchmarks.bounds import (
-    HOST_MARGIN,
-    RELEASE_RATIO_MIN,
-    check_floor,
-)
+from benchmarks.bounds import HOST_MARGIN, RELEASE_RATIO_MIN, check_floor
 from benchmarks.clusters import RemoteClientWire
 from benchmarks.engine_load import (
     HOST,

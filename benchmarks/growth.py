@@ -23,9 +23,7 @@ from tempfile import TemporaryDirectory
 from time import thread_time
 from typing import Any
 
-from benchmarks.bounds import (
-    check_ceiling,
-)
+from benchmarks.bounds import check_ceiling
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, OPERATIONS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore

@@ -10,9 +10,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 
 import pinfold
-from benchmarks.bounds import (
-    check_ceiling,
-)
+from benchmarks.bounds import check_ceiling
 from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.processes.cluster import ClusterOptions, LocalCluster

@@ -15,12 +15,7 @@ from typing import Any, NamedTuple
 
 import pinfold
 from benchmarks import peers
-from benchmarks.bounds import (
-    HOST_MARGIN,
-    check_ceiling,
-    check_floor,
-    check_no_regression,
-)
+from benchmarks.bounds import HOST_MARGIN, check_ceiling, check_floor, check_no_regression
 from benchmarks.engine_load import (
     CLIENTS,
     KIB,

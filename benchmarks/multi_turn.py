@@ -24,9 +24,7 @@ from typing import Any
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from benchmarks.bounds import (
-    check_floor,
-)
+from benchmarks.bounds import check_floor
 from benchmarks.measure import (
     SectionResult,
     format_figure,

@@ -9,9 +9,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.bounds import (
-    HOST_MARGIN,
-)
+from benchmarks.bounds import HOST_MARGIN
 from benchmarks.measure import FULL, RunSize, SectionResult, Table, format_figure
 from pinfold import Connection, LocalCache, embed
 from pinfold.backends.checksums import find_fastest_crc32

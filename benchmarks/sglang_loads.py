@@ -7,9 +7,7 @@ import shutil
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.bounds import (
-    check_no_regression,
-)
+from benchmarks.bounds import check_no_regression
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import (

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.bounds import (
-    check_ceiling,
-    check_no_regression,
-)
+from benchmarks.bounds import check_ceiling, check_no_regression
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, measure_in_turns

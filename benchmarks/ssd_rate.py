@@ -23,11 +23,7 @@ from typing import Any
 from attrs import define
 
 import pinfold
-from benchmarks.bounds import (
-    HOST_MARGIN,
-    check_ceiling,
-    check_floor,
-)
+from benchmarks.bounds import HOST_MARGIN, check_ceiling, check_floor
 from benchmarks.engine_load import (
     ENGINES,
     MIB,

@@ -8,9 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from benchmarks import peers, workloads
-from benchmarks.bounds import (
-    check_floor,
-)
+from benchmarks.bounds import check_floor
 from benchmarks.engine_cluster import ENGINE, EngineCluster
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do

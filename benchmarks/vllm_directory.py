@@ -18,9 +18,7 @@ from statistics import median
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
-from benchmarks.bounds import (
-    check_ceiling,
-)
+from benchmarks.bounds import check_ceiling
 from benchmarks.engine_load import read_cpu_us
 from benchmarks.measure import SectionResult, format_figure, log_progress, report_problems
 from pinfold.engines.transfer import loads
