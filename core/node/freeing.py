@@ -282,9 +282,7 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     remaining = tuple([old for old in copy.places if old is not place])
     ctx.set_copy_record(evolve(copy, places=remaining))
     move = state.moves.get(op.copy)
-    # After a fallback to the spare in the middle of a move, both of its ends are released.
-    is_in_one_tier = len([each for each in remaining if each.slots]) <= 1
-    if move is not None and op.tier in (move.source, move.target) and is_in_one_tier:
+    if move is not None and _has_move_ended(move, op.tier, remaining):
         del state.moves[op.copy]
     release_retired_instances_not_in_use(ctx, op.copy)
     if state.unwritable_tiers:
@@ -292,6 +290,13 @@ def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceRelease
     if state.queued_releases:
         for _ in range(STARTS_PER_SUCCESS):
             _start_queued_release(ctx, (op.tier, copy.store))
+
+
+def _has_move_ended(move: LocalMove, released: Tier, remaining: tuple[Place, ...]) -> bool:
+    # After a fallback to its spare in the middle of a move, a copy has slots in three tiers.
+    if released in (move.source, move.target):
+        return len([place for place in remaining if place.slots]) <= 1
+    return len(remaining) <= 1
 
 
 def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:

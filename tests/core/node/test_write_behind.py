@@ -1,12 +1,13 @@
 """A node that gives each copy in memory a spare file while it runs."""
 
+from itertools import permutations
 from random import Random
 
 import pytest
 from attrs import evolve
 
 from pinfold.core import events, orders, requests
-from pinfold.core.effects import CloneInstance
+from pinfold.core.effects import CloneInstance, ReleaseInstance
 from pinfold.core.ids import SLOT_BYTES, Reason, Tier
 from pinfold.core.reports import Heartbeat
 from tests.support.bare_node import C1, C2, C3, C4
@@ -126,16 +127,35 @@ def test_copy_keeps_its_file_between_memory_tiers():
         world.complete_all_io()
 
 
-@pytest.mark.parametrize("is_tier_lost", [False, True])
-def test_copy_falls_back_to_its_file_during_a_move(is_tier_lost):
+def start_move_between_memory_tiers():
     world = make_node(tiers=THREE_TIERS)
-    state = world.node.state
     for copy in C1, C2, C3, C4:
         world.put(copy, "g", tier=Tier.HBM)
         world.complete_all_io()
     world.step(orders.Prefetch(0, (C1,)))
     clone = world.oldest_operation(CloneInstance)
     assert {clone.source.tier, clone.target.tier} == {Tier.HBM, Tier.DRAM}
+    return world, clone
+
+
+@pytest.mark.parametrize("order", list(permutations((Tier.HBM, Tier.DRAM, Tier.SSD), 2)))
+def test_interrupted_move_ends_with_the_second_release(order):
+    world, clone = start_move_between_memory_tiers()
+    copy = clone.source.copy
+    world.fail_io(clone, Reason.CORRUPT)
+    world.send_order(orders.Free(copy))
+    pending = world.pending_operations(ReleaseInstance)
+    releases = {each.instance.tier: each for each in pending if each.instance.copy == copy}
+    for tier in order:
+        assert copy in world.node.state.moves
+        world.complete_io(releases[tier])
+    assert copy not in world.node.state.moves
+
+
+@pytest.mark.parametrize("is_tier_lost", [False, True])
+def test_copy_falls_back_to_its_file_during_a_move(is_tier_lost):
+    world, clone = start_move_between_memory_tiers()
+    state = world.node.state
     if is_tier_lost:
         world.step(events.TierWithdrawn(clone.source.tier))
     else:
