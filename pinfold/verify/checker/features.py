@@ -56,9 +56,10 @@ LOOKUP: Final = "?UnknownGroup ?Unreadable ?NotSealed"
 HOLD: Final = f"{LOOKUP} ?Leaving"
 RELEASE: Final = "?HoldLost ?UnknownHold !?SessionEnded"
 READ: Final = f"{LOOKUP} ?AttemptsUsed"
-WRITE: Final = "?NoSpace ?NodeNotReady ?Leaving ?AttemptsUsed"
+TARGET: Final = "?NoSpace ?NodeNotReady ?UnknownNode"
+WRITE: Final = f"{TARGET} ?Leaving ?AttemptsUsed"
 STREAM: Final = "??StaleCopy ??Freeing ??Unreadable ??Incomplete ?TierFailed"
-TRANSFER: Final = f"{HOLD} ?NodeNotReady ?NoSpace ?AlreadyThere ?AlreadyEvicting ?MoveInProgress"
+TRANSFER: Final = f"{HOLD} {TARGET} ?AlreadyThere ?AlreadyEvicting ?MoveInProgress"
 COPIES: Final = f"{WRITE} {TRANSFER} ?ManifestMismatch ?TooLarge"
 
 REMOVAL: Final = "UnknownGroup Unreadable Leaving AlreadyEvicting StaleCopy"
@@ -211,7 +212,7 @@ CONDITIONS: Final = {
     "run": Feature(
         (
             f"call Evict(g) -> ok {HOLD} ?AlreadyEvicting ?MoveInProgress",
-            f"call {PUT_RUN} -> ok {WRITE} ?UnknownNode",
+            f"call {PUT_RUN} -> ok {WRITE}",
         ),
         (f"call GetGroup(h) -> ok {READ}",),
         "?UnknownGroup ?NotSealed ?Unreadable",
