@@ -6,13 +6,16 @@ normal and inference tensors.
 
 A new thread's current device is GPU 0, and most CUDA calls open a context of several hundred MiB on
 the current device. Tensor operations select their own device; every other call must do so first.
+
+By default, CUDA spins while it waits for a stream, an event or a copy to pageable memory. Only an
+event with the blocking flag lets its thread sleep, so create streams and events with this module.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from math import prod
 from threading import Lock
@@ -30,6 +33,10 @@ _PINNING_WARNING: Final = Lock()  # acquired by the first warning, and never rel
 
 WINDOW_BYTES: Final = 128 << 20
 """The most pinned memory that one download uses. torch keeps pinned memory after its use."""
+COPY_PRIORITY: Final = -1
+"""PyTorch hands out 32 streams per priority in turn, and some models take all of the default 0."""
+NO_DEVICE: Final = -1
+"""Makes `torch.cuda.device` do nothing."""
 CALLER_STREAMS: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
 """The CUDA streams that were current when the application called an asyncio method."""
 
@@ -42,6 +49,29 @@ def use_cuda_stream(stream: Any) -> Iterator[None]:
     """
     with _cuda.device(stream.device), _cuda.stream(stream):
         yield
+
+
+def make_copy_stream(device: Any) -> Any:
+    """Return a stream on which copies do not queue behind the model's work."""
+    return _cuda.Stream(device, priority=COPY_PRIORITY)
+
+
+def record_cuda_event(stream: Any) -> Any:
+    """Return an event behind the work that is queued on `stream`."""
+    event = _cuda.Event(blocking=True)
+    event.record(stream)
+    return event
+
+
+def wait_for_cuda_event(event: Any) -> None:
+    """Sleep until an event has passed, without opening a context on another device."""
+    with _cuda.device(getattr(event, "device", NO_DEVICE)):  # a simulated event has none
+        event.synchronize()
+
+
+def wait_for_cuda_stream(stream: Any) -> None:
+    """Sleep until the work that is queued on `stream` has ended."""
+    wait_for_cuda_event(record_cuda_event(stream))
 
 
 def allocate_host_bytes(size: int, gpu: Any) -> Any:
@@ -82,12 +112,16 @@ class Streams:
                     else _cuda.current_stream(device)
                 )
 
+    def wait(self) -> None:
+        for stream in self.by_device.values():
+            wait_for_cuda_stream(stream)
+
     @contextmanager
     def make_current_and_sync_on_exit(self) -> Iterator[None]:
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
                 stack.enter_context(use_cuda_stream(stream))
-                stack.callback(stream.synchronize)
+                stack.callback(wait_for_cuda_stream, stream)
             yield
 
     def allocate_staging(self, size: int) -> Any:
@@ -175,6 +209,7 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
             for flat, parts in zip(staged, blocks, strict=True)
             for pair in split_bytes_by_tensor_sizes(flat, parts)
         ]
+        streams.wait()  # a copy to pageable memory would spin behind the caller's work
         sizes = [-(-part.nbytes // 16) * 16 for _, part in pairs]
         for run in split_into_adjacent_blocks(sizes, range(len(pairs)), WINDOW_BYTES):
             _download_through_window(streams, [pairs[index] for index in run])
@@ -212,17 +247,23 @@ class TensorPool:
         self.buffer = tensor
         self.size_bytes = tensor.nbytes
         self._bytes = _view_as_bytes(tensor)
+        self._stream = make_copy_stream(tensor.device) if tensor.is_cuda else None
         self.read(0, 0)  # without NumPy, fail now instead of in the node
         self.synchronize()  # the kernel that initializes the tensor may still be queued
 
+    def _use_own_stream(self) -> AbstractContextManager[None]:
+        """The application's work on a block has ended, because each view ends in `synchronize`."""
+        return nullcontext() if self._stream is None else use_cuda_stream(self._stream)
+
     def read(self, start: int, end: int) -> memoryview:
-        return memoryview(self._bytes[start:end].cpu().numpy())
+        with self._use_own_stream():
+            return memoryview(self._bytes[start:end].cpu().numpy())
 
     def write(self, start: int, data: memoryview) -> None:
         if self._bytes.is_cpu:
             self.read(start, start + len(data))[:] = data
             return
-        with torch.inference_mode():
+        with torch.inference_mode(), self._use_own_stream():
             source = torch.frombuffer(bytearray(data), dtype=torch.uint8)
             self._bytes[start : start + len(data)].copy_(source)  # waits for the copy
 
@@ -236,4 +277,6 @@ class TensorPool:
 
     def synchronize(self) -> None:
         if self._bytes.is_cuda:
+            # The wait for all streams spins, so first sleep through the likeliest one's work.
+            wait_for_cuda_stream(_cuda.current_stream(self._bytes.device))
             _cuda.synchronize(self._bytes.device)

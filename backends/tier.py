@@ -19,7 +19,8 @@ Tiers never wait for capacity and never retry: the node state machine makes thos
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar, Protocol
 
 from attrs import define
@@ -272,10 +273,14 @@ def check_write(
 class DeviceBuffer:
     """A block to be written that is still in device memory.
 
-    The HBM tier copies `tensor` directly. For other tiers, `as_byte_view` downloads it to the host.
+    The HBM tier copies `tensor` directly. For other tiers, `as_byte_view` downloads it to the host,
+    on the CUDA stream that `use_stream` makes current.
     """
 
-    def __init__(self, tensor: Any) -> None:
+    def __init__(
+        self, tensor: Any, use_stream: Callable[[], AbstractContextManager[Any]] = nullcontext
+    ) -> None:
+        self._use_stream = use_stream
         self.tensor = tensor
         self.nbytes: int = tensor.nbytes
 
@@ -284,7 +289,8 @@ class DeviceBuffer:
 
     def download(self) -> memoryview:
         try:
-            return memoryview(self.tensor.cpu().numpy())
+            with self._use_stream():
+                return memoryview(self.tensor.cpu().numpy())
         except RuntimeError as error:
             raise TierIo(f"cannot copy a block from the device: {error}") from None
 

@@ -48,10 +48,13 @@ try:
     from pinfold.backends.tensors import (
         Streams,
         allocate_host_bytes,
+        make_copy_stream,
         pack_tensor,
+        record_cuda_event,
         scatter_blocks,
         split_bytes_by_tensor_sizes,
         use_cuda_stream,
+        wait_for_cuda_stream,
     )
 except ImportError:
     raise TierRefused(
@@ -85,7 +88,7 @@ class CudaCopyEngine:
     """A copy engine on a CUDA stream."""
 
     def __init__(self, device: torch.device) -> None:
-        self._stream = _cuda.Stream(device)
+        self._stream = make_copy_stream(device)
 
     def make_stream_current(self) -> Any:
         return use_cuda_stream(self._stream)
@@ -95,10 +98,8 @@ class CudaCopyEngine:
             target.copy_(source, non_blocking=True)
 
     def event(self) -> CopyEvent:
-        event = _cuda.Event()
-        event.record(self._stream)
-        typed_event: CopyEvent = event
-        return typed_event
+        event: CopyEvent = record_cuda_event(self._stream)
+        return event
 
 
 class CpuCopyEngine:
@@ -120,6 +121,10 @@ class _Direction:
         self.staging = allocate_host_bytes(STAGING_BYTES, gpu)
         self.staging_array = self.staging.numpy()
         self.lock = Lock()
+
+    def use_stream(self) -> Any:
+        engine = self.engine
+        return engine.make_stream_current() if isinstance(engine, CudaCopyEngine) else nullcontext()
 
 
 class HbmTier(VolatileTier):
@@ -166,7 +171,7 @@ class HbmTier(VolatileTier):
             if on_device:
                 # Wait until the slab is zeroed, because the upload and download streams do not wait
                 # for this stream.
-                _cuda.current_stream(self.device).synchronize()
+                wait_for_cuda_stream(_cuda.current_stream(self.device))
             make_engine = engine or (
                 (lambda: CudaCopyEngine(self.device)) if on_device else CpuCopyEngine
             )
@@ -209,9 +214,8 @@ class HbmTier(VolatileTier):
                 for flat, parts in zip(flats, blocks, strict=True):
                     for region, part in split_bytes_by_tensor_sizes(flat, parts):
                         pack_tensor(region, part)
-                return tuple(map(DeviceBuffer, flats)), _hash_block_sums(
-                    self._checksum_slots(scratch).cpu(), sizes
-                )
+                buffers = tuple(DeviceBuffer(flat, self._download.use_stream) for flat in flats)
+                return buffers, self._checksum_blocks(scratch, sizes)
         except torch.OutOfMemoryError:
             return None
 
@@ -237,7 +241,7 @@ class HbmTier(VolatileTier):
             with streams.make_current_and_sync_on_exit():
                 scratch = torch.cat(_get_slot_range_views(slab, stored.instance))
                 flats = _get_block_views(scratch, sizes)
-                if _hash_block_sums(self._checksum_slots(scratch).cpu(), sizes) != expected:
+                if self._checksum_blocks(scratch, sizes) != expected:
                     return False
                 if len(targets) != len(flats):
                     flats = [scratch if scratch.nbytes == sum(sizes) else torch.cat(flats)]
@@ -245,6 +249,13 @@ class HbmTier(VolatileTier):
         except torch.OutOfMemoryError:
             return False
         return True
+
+    def _checksum_blocks(self, slots: Any, sizes: Sequence[int]) -> tuple[int, ...]:
+        """Return the GPU checksums of the blocks in consecutive slots. Uses the current stream."""
+        sums = self._checksum_slots(slots)
+        if self._gpu is not None:
+            wait_for_cuda_stream(_cuda.current_stream(self._gpu))  # `cpu` would spin meanwhile
+        return _hash_block_sums(sums.cpu(), sizes)
 
     def _checksum_slots(self, slots: Any) -> Any:
         """Compute the per-slot sums of the GPU checksum (`dot63`) on the device.
@@ -403,12 +414,7 @@ class HbmTier(VolatileTier):
         """Run the `with` block's device operations on the stream of `direction`, then wait."""
         self._check_device()
         try:
-            with (
-                torch.inference_mode(),
-                direction.engine.make_stream_current()
-                if isinstance(direction.engine, CudaCopyEngine)
-                else nullcontext(),
-            ):
+            with torch.inference_mode(), direction.use_stream():
                 yield
                 self._wait_for_event(direction.engine.event())
         except RuntimeError as error:

@@ -21,6 +21,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
 from tests.support.cuda_double import IS_REAL, FakeGpu, make_gpu
+from tests.support.embed_hosts import start_threads
 from tests.support.waiting import wait_until
 
 KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
@@ -30,7 +31,9 @@ injects_faults = pytest.mark.skipif(IS_REAL, reason="injects a fault into the te
 
 @pytest.fixture(name="gpu")
 def gpu_fixture(monkeypatch):
-    return make_gpu(monkeypatch)
+    gpu = make_gpu(monkeypatch)
+    yield gpu
+    assert gpu.broken_rules == []
 
 
 @pytest.fixture(name="cache")
@@ -195,6 +198,20 @@ def test_cache_opens_a_context_only_on_its_device(monkeypatch, tier):
         asyncio.run(pinfold.AsyncConnection(cache._loop).get_into(make_key("device"), target))
     assert torch.equal(target.cpu(), KV)
     assert gpu.contexts == {1}
+
+
+def test_embedded_pool_copies_beside_the_model(gpu):
+    pool = torch.zeros((8, 65_536), dtype=torch.uint8, device="cuda")
+    sent, filled = (Key("t", "m", "1", Layout(), name, 1) for name in "ab")
+    with start_threads(pool) as (cache, node):
+        with cache.reserve(node, filled, 100) as group:
+            gpu.delay()
+            group.blocks[0].fill_(7)
+            group.seal()
+        make_kv_tensor_with_pending_gpu_write(gpu)
+        cache.put_cache(sent, [b"abc"])
+        found = [bytes(cache.get_cache(key).data[0]) for key in (sent, filled)]
+    assert found == [b"abc", bytes([7]) * 100]
 
 
 def test_hbm_slab_is_zeroed_before_the_first_copy(gpu):

@@ -8,6 +8,9 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 
 import torch
 
+from pinfold.backends.tensors import wait_for_cuda_event
+from pinfold.engines.transfer.gate import DeviceGate
+from pinfold.engines.transfer.jobs import Job
 from pinfold.engines.transfer.paged import (
     CpuCopier,
     GpuCopier,
@@ -15,9 +18,9 @@ from pinfold.engines.transfer.paged import (
     TransferWindow,
     find_round_trip_copy_error,
     stack_evenly_spaced_layers,
-    wait_for_cuda_event,
 )
 from tests.support.cuda_double import FakeGpu
+from tests.support.waiting import wait_until
 
 BLOCKS = 12
 PER_CHUNK = 4
@@ -161,6 +164,29 @@ def test_upload_waits_for_the_engines_earlier_gpu_writes(gpu):
     row.fill_(9)  # the row is free again
     for layer in layers:
         assert layer.cpu()[:6, 0].tolist() == [3, 5, 5, 5, 5, 3]
+
+
+def test_gate_sleeps_until_the_step_ends_on_its_device(gpu):
+    gate = DeviceGate()
+    ended = []
+    with torch.cuda.device(1):
+        copier = GpuCopier([make_layers("cuda:1")], PER_CHUNK, gpu.copy_ranges)
+        step = torch.cuda.current_stream()
+        job = Job("request", True, copier.record_cuda_event())
+        gate.admit(job, lambda: ended.append(not step.work))
+    assert wait_until(lambda: ended) == [True]
+    gate.close()
+    assert (gpu.broken_rules, gpu.contexts) == ([], {1})
+
+
+def test_upload_passes_the_work_on_all_of_the_models_streams(gpu):
+    streams = [torch.cuda.Stream() for _ in range(61)]  # as in DeepSeek V3.2
+    copier = GpuCopier([make_layers("cuda:0")], PER_CHUNK, gpu.copy_ranges)
+    after = copier.record_cuda_event()
+    for stream in streams:
+        stream.add(lambda: pytest.fail("the upload has waited for a later step"))
+    copier.copy_blocks_from_host([(Piece(0, 0, [1]), allocate_chunk_staging_buffer(copier))], after)
+    assert gpu.bus_bytes
 
 
 def test_chunk_crosses_the_bus_once_from_pinned_memory(gpu):

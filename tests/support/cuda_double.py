@@ -10,6 +10,14 @@
   device does not.
 - A failed `cudaHostRegister` also fails the next kernel of its thread.
 - During a graph capture, querying an event fails.
+- `torch.cuda.Stream` returns one of 32 streams per device and priority, in turn.
+
+The model owns all streams of priority 0. pinfold, but no test, gets `BrokenRule` if it:
+
+- spins: it waits for a stream, for an event without the blocking flag, or in a copy or a wait for
+  the device while the model's current stream has work;
+- takes one of the model's streams, or uses the device in its own thread without selecting a stream;
+- queries or awaits an event while another device is current.
 
 It does not model the caching allocator or timing. With PINFOLD_DEVICE=cuda, `make_gpu` returns the
 real device instead.
@@ -17,10 +25,13 @@ real device instead.
 
 import ctypes
 import os
+import sys
 import threading
 from collections import deque
 from contextlib import contextmanager
 from functools import partial, wraps
+from itertools import cycle
+from traceback import walk_stack
 from types import SimpleNamespace
 
 import torch
@@ -55,6 +66,18 @@ METADATA = {
 KERNELS = {"mul", "sum", "cat"}
 IN_PLACE = {"zero_", "fill_", "add_"}
 LOCK = threading.RLock()
+POOL_STREAMS = 32
+MODEL_PRIORITY = 0
+
+
+class BrokenRule(Exception):
+    """A call that works on a GPU, but wastes a core, a context or the overlap with the model."""
+
+
+def is_called_by_pinfold():
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
+    ours = (name for name in modules if name.startswith(("pinfold.", "test")) and name != __name__)
+    return next(ours, "").startswith("pinfold.")
 
 
 def make_device_tensor(memory, device):
@@ -90,6 +113,7 @@ class DeviceTensor(torch.Tensor):
         stream = gpu.current_stream(device)
         if name in VIEWS | METADATA | {"__repr__"}:
             return tree_map_only(torch.Tensor, lambda each: make_device_tensor(each, device), run())
+        gpu.check_stream_is_selected(device)
         if name == "cpu":
             return torch.empty(args[0].shape, dtype=args[0].dtype).copy_(args[0])
         if (
@@ -116,7 +140,9 @@ class DeviceTensor(torch.Tensor):
 
 
 class Stream:
-    def __init__(self, gpu, device=None):
+    def __init__(self, gpu, device=None, priority=MODEL_PRIORITY):
+        self.gpu = gpu
+        self.priority = priority
         self.device = gpu.resolve_device(device)
         self.work = deque()
         self.added = 0
@@ -136,13 +162,18 @@ class Stream:
     def wait_event(self, event):
         self.add(partial(event.stream.run_until, event.position))
 
+    def has_work_of_the_model(self):
+        return self.priority == MODEL_PRIORITY and self.done < self.added
+
     def synchronize(self):
+        self.gpu.require(False, "a wait for a stream spins")
         self.run_until(self.added)
 
 
 class Event:
-    def __init__(self, gpu):
+    def __init__(self, gpu, blocking=False):
         self.gpu = gpu
+        self.is_blocking = blocking
         self.was_queried = False
 
     def record(self, stream):
@@ -150,12 +181,18 @@ class Event:
         self.device = stream.device
         self.position = stream.added
 
-    def synchronize(self):
+    def _open_context(self):
+        is_current = self.gpu.resolve_device(None) == self.device
+        self.gpu.require(is_current, "an event is used while another device is current")
         self.gpu.open_context()
+
+    def synchronize(self):
+        self.gpu.require(self.is_blocking, "a wait for an event without the blocking flag spins")
+        self._open_context()
         self.stream.run_until(self.position)
 
     def query(self):
-        self.gpu.open_context()
+        self._open_context()
         if self.gpu.error:
             raise RuntimeError(self.gpu.error)
         if self.was_queried:
@@ -174,11 +211,17 @@ class FakeGpu:
         self._thread = threading.local()
         self._last_error = threading.local()
         self._pinned = {}
+        self.broken_rules = []
+        """Also those whose exception one of pinfold's threads has caught."""
+        self._test_thread = threading.current_thread()
+        self._pools = {}
         self._defaults = [Stream(self, index) for index in range(2)]
+        self._streams = list(self._defaults)
         monkeypatch.setattr(DeviceTensor, "gpu", self)
         monkeypatch.setattr("pinfold.backends.tensors._PINNING_WARNING", threading.Lock())
         for name, value in {
-            "Stream": partial(Stream, self),
+            "Stream": self._take_stream,
+            "synchronize": self._synchronize_device,
             "Event": partial(Event, self),
             "stream": self.stream,
             "device": self.device,
@@ -196,6 +239,34 @@ class FakeGpu:
         monkeypatch.setattr(
             torch, "zeros", lambda *args, **options: torch.empty(*args, **options).zero_()
         )
+
+    def require(self, condition, rule):
+        if not condition and is_called_by_pinfold():
+            self.broken_rules.append(rule)
+            raise BrokenRule(rule)
+
+    def check_stream_is_selected(self, device):
+        is_caller = threading.current_thread() is self._test_thread
+        is_selected = hasattr(self._thread, f"stream{device.index}")
+        self.require(
+            is_caller or is_selected, "a thread uses the default stream, as the model does"
+        )
+
+    def _take_stream(self, device=None, priority=MODEL_PRIORITY):
+        self.require(priority != MODEL_PRIORITY, "a stream of the default priority is the model's")
+        device = self.resolve_device(device)
+        if (device, priority) not in self._pools:
+            streams = [Stream(self, device, priority) for _ in range(POOL_STREAMS)]
+            self._streams += streams
+            self._pools[device, priority] = cycle(streams)
+        return next(self._pools[device, priority])
+
+    def _synchronize_device(self, device=None):
+        current = self.current_stream(device)
+        self.require(not current.has_work_of_the_model(), "a wait for a busy device spins")
+        for stream in self._streams:
+            if stream.device == current.device:
+                stream.run_until(stream.added)
 
     def _register_host_memory(self, address, size, flags):
         self.open_context()
@@ -270,12 +341,18 @@ class FakeGpu:
         with LOCK:
             self.bus_bytes += to.nbytes * (target.device != source.device)
             self.pageable_bytes += to.nbytes * is_pageable
+        waits = host is not None and (not non_blocking or (is_pageable and host is target))
+        self.require(
+            not (waits and stream.has_work_of_the_model()), "a copy spins behind the model"
+        )
         stream.add(partial(to.copy_, origin.clone() if is_pageable and host is source else origin))
-        if host is not None and (not non_blocking or (is_pageable and host is target)):
-            stream.synchronize()
+        if waits:
+            stream.run_until(stream.added)
 
     def copy_ranges(self, sources, targets, sizes, is_source_ready):
         """Like `cuMemcpyBatchAsync` between the host and a device."""
+        is_own = self.current_stream().priority != MODEL_PRIORITY
+        self.require(is_own, "blocks are copied on a stream of the model")
         for source, target, size in torch.stack([sources, targets, sizes], 1).tolist():
             self.bus_bytes += size
             self.pageable_bytes += size * (not any(map(self._is_pinned, (source, target))))
@@ -307,6 +384,7 @@ class RealGpu:
 
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
+        self.broken_rules = []
         copy = torch.Tensor.copy_
         cpu = torch.Tensor.cpu
 

@@ -81,8 +81,7 @@ class LiveWeights:
         if changed := {
             stamp: tensors[name] for name, stamp in stamps.items() if stamp not in hashes
         }:
-            for stream in Streams(changed.values()).by_device.values():
-                stream.synchronize()
+            Streams(changed.values()).wait()
             with ThreadPoolExecutor(4) as threads:
                 hashes = hashes | dict(
                     zip(changed, threads.map(_hash_tensor, changed.values()), strict=True)

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from pinfold.backends.tensors import wait_for_cuda_event
 from pinfold.engines.transfer.jobs import Job
-from pinfold.engines.transfer.paged import wait_for_cuda_event
 
 
 class DeviceGate:
     """Waits for the jobs' events in one thread, because they pass in their order of arrival.
 
-    The thread blocks instead of polling, which would take the GIL from the engine.
+    The thread sleeps instead of polling, which would take the GIL from the engine.
     """
 
     def __init__(self) -> None:

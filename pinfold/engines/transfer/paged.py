@@ -14,14 +14,18 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
-from pinfold.backends.tensors import use_cuda_stream, warn_once_of_failed_pinning
+from pinfold.backends.tensors import (
+    make_copy_stream,
+    record_cuda_event,
+    use_cuda_stream,
+    wait_for_cuda_stream,
+    warn_once_of_failed_pinning,
+)
 from pinfold.backends.tiers.slab import create_memfd
 from pinfold.transport.huge_pages import map_huge_pages
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096
-NO_DEVICE: Final = -1
-"""Makes `torch.cuda.device` do nothing."""
 RANGES_MAX: Final = 8_192
 """The most address ranges in one batched copy. Some drivers crash on larger batches."""
 
@@ -97,12 +101,6 @@ class TransferWindow:
                 _cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
 
 
-def wait_for_cuda_event(event: Any) -> None:
-    """Block any thread until an event has passed, without opening a context on another device."""
-    with _cuda.device(getattr(event, "device", NO_DEVICE)):  # a simulated event has none
-        event.synchronize()
-
-
 def stack_evenly_spaced_layers(layers: Sequence[Any]) -> list[Any]:
     """Return views of shape `(layers, blocks, width)`, each of as many layers as one view can hold.
 
@@ -153,9 +151,7 @@ class BlockCopier(ABC):
         """Mark the work that the calling thread has queued. Call it in the engine's thread."""
         if not self.is_cuda:
             return None
-        event = _cuda.Event()
-        event.record(_cuda.current_stream(self.device))
-        return event
+        return record_cuda_event(_cuda.current_stream(self.device))
 
     def copy_blocks_to_host(self, piece: Piece, host_row: Any, after_event: Any) -> None:
         """Copy blocks into `host_row`, once the work before `after_event` has written them."""
@@ -217,7 +213,7 @@ class GpuCopier(BlockCopier):
     ) -> None:
         super().__init__(groups, blocks_per_chunk)
         self._copy_ranges = copy_ranges
-        self._stream = _cuda.Stream(self.device)
+        self._stream = make_copy_stream(self.device)
         self._layers = [
             np.array([(layer.data_ptr(), layer.stride(0), *layer.shape) for layer in group])
             for group in groups
@@ -266,7 +262,7 @@ class GpuCopier(BlockCopier):
                         is_source_ready,
                     )
             finally:
-                self._stream.synchronize()
+                wait_for_cuda_stream(self._stream)
 
 
 def _merge_adjacent_ranges(device: Any, host: Any, widths: Any) -> tuple[Any, Any, Any]:
