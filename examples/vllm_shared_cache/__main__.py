@@ -23,7 +23,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection
 from importlib.metadata import version
@@ -77,12 +77,21 @@ class Completion(NamedTuple):
     """For each token, the log probabilities of the likeliest ones. Only for concurrent prompts."""
 
 
+class Usage(NamedTuple):
+    """The cost of the concurrent prompts."""
+
+    workers_cpu_s: float
+    """That of all processes below the API server: scheduler, workers and transfer processes."""
+    elapsed_s: float
+
+
 class Samples(NamedTuple):
     """Completions by the source of the prompt's KV."""
 
     single: dict[str, list[Completion]]
     """The first of each list is a warm-up."""
     concurrent: dict[str, list[Completion]]
+    usage: dict[str, Usage]
 
 
 def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
@@ -99,11 +108,28 @@ def log_progress(message: str) -> None:
     print(message, file=sys.stderr, flush=True)
 
 
+def read_cpu_s_of_descendants(ancestor: int) -> float:
+    children = defaultdict[int, list[int]](list)
+    ticks = {}
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):  # the process has exited
+            _state, parent, *fields = file.read_bytes().rpartition(b")")[2].split()
+            user, system = fields[9:11]
+            children[int(parent)].append(int(file.parent.name))
+            ticks[int(file.parent.name)] = int(user) + int(system)
+
+    def count_ticks_below(pid: int) -> int:
+        return sum(ticks[child] + count_ticks_below(child) for child in children[pid])
+
+    return count_ticks_below(ancestor) / os.sysconf("SC_CLK_TCK")
+
+
 class Engine:
     """One `vllm serve`, for prompts of `chunks` whole chunks."""
 
     def __init__(self, port: int, chunks: int) -> None:
         self.port = port
+        self.pid = 0
         self.prompt_tokens = chunks * CHUNK_TOKENS + TAIL_TOKENS
 
     def complete_prompt(self, number: int, logprobs: int | None = None) -> Completion:
@@ -196,6 +222,7 @@ def run_vllm_server(
         log.open("wb") as output,
         subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process,
     ):
+        engine.pid = process.pid
         try:
             deadline = time.monotonic() + START_S
             while not engine.is_healthy():
@@ -227,18 +254,28 @@ def complete_prompts(args: argparse.Namespace, folder: Path) -> Samples:
     numbers = range(args.rounds + 1)
     single: dict[str, list[Completion]] = defaultdict(list)
     concurrent: dict[str, list[Completion]] = {}
+    usage: dict[str, Usage] = {}
+
+    def measure_concurrent_prompts(engine: Engine, source: str) -> None:
+        cpu_before_s = read_cpu_s_of_descendants(engine.pid)
+        started_s = time.monotonic()
+        concurrent[source] = engine.complete_concurrent_prompts()
+        elapsed_s = time.monotonic() - started_s
+        usage[source] = Usage(read_cpu_s_of_descendants(engine.pid) - cpu_before_s, elapsed_s)
+
     with run_vllm_server(args, folder / "reference.log") as engine:
         for number in numbers:
             single["computed"].append(engine.complete_prompt(number))
             single["its own cache"].append(engine.complete_prompt(number))
-        concurrent["computed"] = engine.complete_concurrent_prompts()
+        measure_concurrent_prompts(engine, "computed")
         concurrent["one at a time"] = engine.complete_concurrent_prompts(threads=1)
         flags = engine.make_small_cache_flags()
     options = ClusterOptions(("n1",), folder / "cluster", {"node.dram": args.dram}, stores=())
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
         with run_vllm_server(args, folder / "store.log", cluster.endpoint, flags) as engine:
+            engine.complete_prompt(len(numbers))  # the other engines are warm for these too
             # These come first, so that a full node evicts them and not the timed prompts.
-            concurrent["computed and stored"] = engine.complete_concurrent_prompts()
+            measure_concurrent_prompts(engine, "computed and stored")
             chunks = wait_until_chunks_stored(cache, 0)
             for number in numbers:
                 single["computed and stored"].append(engine.complete_prompt(number))
@@ -246,8 +283,8 @@ def complete_prompts(args: argparse.Namespace, folder: Path) -> Samples:
                 log_progress(f"{chunks} runs of chunks in pinfold")
         with run_vllm_server(args, folder / "load.log", cluster.endpoint, flags) as engine:
             single["pinfold"] = [engine.complete_prompt(number) for number in numbers]
-            concurrent["pinfold"] = engine.complete_concurrent_prompts()
-    return Samples(single, concurrent)
+            measure_concurrent_prompts(engine, "pinfold")
+    return Samples(single, concurrent, usage)
 
 
 def measure_difference(ours: Completion, reference: Completion) -> float:
@@ -356,7 +393,7 @@ def main() -> int:
     if not args.json:  # first, so that the report of a failed start has it
         print(*[f"{name + ':':13} {value}" for name, value in setup.items()], sep="\n", flush=True)
     with TemporaryDirectory(prefix="pinfold-") as folder:
-        samples, concurrent = complete_prompts(args, Path(folder))
+        samples, concurrent, usage = complete_prompts(args, Path(folder))
         logs = "".join(log.read_text(errors="replace") for log in Path(folder).glob("*.log"))
     wrong = list_wrong_outputs(samples) + list_wrong_concurrent_outputs(concurrent)
     problems = wrong + list_missing_hits(samples)
@@ -374,11 +411,15 @@ def main() -> int:
     }
     if args.json:
         result = {"table": table, "same_answer": not wrong, "problems": problems, "setup": setup}
+        result["usage"] = {name: each._asdict() for name, each in usage.items()}
         print(json.dumps(result))
         return 1 if problems else 0
     print(f"\n{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
     for name, row in table.items():
         print(f"{name:20} {row['first_token_s']:10.3f} s {row['cached_tokens']:20.0f}")
+    print(f"\n{'Concurrent prompts':20} {'elapsed':>12} {'CPU time of workers':>20}")
+    for name, each in usage.items():
+        print(f"{name:20} {each.elapsed_s:10.2f} s {each.workers_cpu_s:18.2f} s")
     print(f"{concurrent_hits} of {len(concurrent['pinfold'])} concurrent prompts came from pinfold")
     if "pinfold: cannot pin" in logs:
         print("pinning failed, so the copies used pageable memory")

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 from importlib import import_module
 
 import pytest
@@ -27,12 +28,13 @@ def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, **con
         "pinfold": [EXAMPLE.Completion(0.2, cached, list(loaded))] * 2,
     }
     second = concurrent.get("second", -3.0)
-    return single, {
+    together = {
         "one at a time": make_concurrent(second=second),
         "computed": make_concurrent(first=-0.55, second=second),
         "computed and stored": make_concurrent(second=second),
         "pinfold": make_concurrent(**{"cached": concurrent.pop("hit", 512)} | concurrent),
     }
+    return single, together, {"pinfold": EXAMPLE.Usage(workers_cpu_s=2.0, elapsed_s=1.0)}
 
 
 @pytest.mark.parametrize(
@@ -61,6 +63,18 @@ def test_comparison_fails_on_wrong_tokens_or_a_miss(
     monkeypatch.setattr("sys.argv", ["example", "--json"])
     assert EXAMPLE.main() == exit_code
     assert json.loads(capsys.readouterr().out)["same_answer"] == is_same_answer
+
+
+def test_cpu_time_is_that_of_the_processes_below_the_server():
+    worker = (
+        "import time\nwhile time.process_time() < 0.2: pass\nprint(time.process_time()); input()"
+    )
+    parent = ["sh", "-c", '"$@"; true', "sh"]
+    command = [*parent, *parent, sys.executable, "-uSc", worker]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        reported_s = float(server.stdout.readline())
+        assert EXAMPLE.read_cpu_s_of_descendants(server.pid) == pytest.approx(reported_s, abs=0.1)
+        server.communicate(b"\n")
 
 
 def test_report_hides_values_of_unknown_flags():

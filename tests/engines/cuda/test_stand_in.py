@@ -145,5 +145,7 @@ def test_comparison_of_make_gpu_hits_and_reports_no_private_data():
     command += ["--tokens=512", "--rounds=1", "--", "--enforce-eager", "--hf-token", "secret"]
     report = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert re.search(r"^pinfold +[.\d]+ s +512$", report, re.MULTILINE)
+    cpu_times_s = re.findall(r" s +([.\d]+) s$", report, re.MULTILINE)
+    assert [float(each) > 0 for each in cpu_times_s] == [True] * 3
     assert "vllm 0.36" in report
     assert not re.search(rf"/\w+/|secret|\b{re.escape(socket.gethostname())}\b", report)
