@@ -204,6 +204,10 @@ class Chunks:
         routes = self.locate([ids], request, chain=chain).routes
         return [describe_source(route) if route else "" for route in routes]
 
+    @property
+    def is_directory_down(self) -> bool:
+        return self._known.is_directory_down
+
     def locate(
         self,
         parts: Sequence[Sequence[GroupId]],

@@ -30,6 +30,7 @@ VLLM = [
     "test_vllm_guards.py",
     "test_vllm_internals.py",
     "test_vllm_partial_failures.py",
+    "test_vllm_queue.py",
     "test_vllm_races.py",
     "test_vllm_recompute.py",
     "test_vllm_reuse.py",

@@ -7,7 +7,7 @@ A hit is declined if all of these hold:
 
 - The slowest worker's load would take more than 50 ms, and more than 1.5 times as long as
   recomputing.
-- The engine has no other request. Otherwise it works on those during the load.
+- The engine has no other request. Otherwise the load saves device time for those.
 - The request is not a hand-off.
 
 A source's rate is the best of its last three loads of similar or larger size, so the first three
@@ -32,7 +32,7 @@ from typing import Any
 from attrs import define
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
 
-from pinfold.engines.rates import LoadSample, Rates
+from pinfold.engines.rates import LoadSample
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import log
@@ -72,7 +72,7 @@ class RecomputePolicy:
         self._scheduler = weakref.proxy(scheduler)
         self._manager = manager
         self._may_decline = may_decline
-        self.rates = Rates()
+        self.rates = manager.rates
         self._prefills: dict[str, _Prefill] = {}
         self._declined: dict[str, tuple[int, dict[bytes, str]]] = {}
         """The tokens and chunks declined in this step. A request may still fail to get blocks."""

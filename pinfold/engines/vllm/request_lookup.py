@@ -105,6 +105,10 @@ class RequestLookup:
         if self.current is not None:
             self.current.local_tokens = local_tokens
 
+    def return_to_queue(self) -> None:
+        """Note that the request was held back, so that its miss can still become outdated."""
+        self._is_queued = True
+
     def _is_outdated(self) -> bool:
         lookup = self.current
         if lookup is None or lookup.template != self._make_template():

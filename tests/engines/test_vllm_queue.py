@@ -1,0 +1,209 @@
+"""A hit keeps its place in the queue of vLLM's real scheduler. The tests set the clock."""
+
+from concurrent.futures import wait
+from contextlib import ExitStack
+from threading import Event
+
+import pytest
+
+from tests.engines.helpers import require_engine
+
+pytestmark = [*require_engine("vllm"), pytest.mark.usefixtures("long_lookup_timeouts")]
+HIT = [2] * 16
+LONG = [3] * 320
+STEPS = 6
+"""More than vLLM needs to report a load."""
+
+
+class Queue:
+    """An engine that has `HIT` in pinfold, and whose loads end only after `may_load` is set."""
+
+    def __init__(self, engine, monkeypatch):
+        self.engine = engine
+        self.manager = engine.scheduler.connector._manager
+        self.now_s = 0.0
+        self.may_load = Event()
+        self.is_load_intact = True
+        self.scheduled = []
+        for module in ("lookups", "vllm.manager", "vllm.request_lookup"):
+            monkeypatch.setattr(f"pinfold.engines.{module}.monotonic", lambda: self.now_s)
+        engine.serve_cold(HIT)
+        assert engine.scheduler.kv_cache_manager.reset_prefix_cache()
+        engine.forward = lambda step: self.scheduled.extend(step.num_scheduled_tokens)
+        transfers = engine.workers[0]._worker._transfers
+        load = transfers.load
+        transfers.load = lambda *args: self.may_load.wait() and load(*args) and self.is_load_intact
+
+    def add(self, prompt, **options):
+        name = self.engine.add(prompt, max_offload_tokens=0, **options)
+        self.manager.get_lookup(name).current.result.result()
+        return name
+
+    def run(self, steps=STEPS):
+        """Return the requests that these steps compute, in the order of their first step."""
+        self.scheduled.clear()
+        for _ in range(steps):
+            self.engine.step()
+        return list(dict.fromkeys(self.scheduled))
+
+    def finish(self):
+        self.scheduled.clear()
+        self.may_load.set()
+        self.engine.finish()
+        return list(dict.fromkeys(self.scheduled))
+
+
+@pytest.fixture
+def start(empty_tenant_options, monkeypatch):
+    from tests.engines.modelless import Model, start_modelless_engine
+
+    def start_queue(**model):
+        options = empty_tenant_options | {"timeout": "60s", "transfer_process": False}
+        started = start_modelless_engine(Model(device_prompts=2, **model), **options)
+        queue = Queue(stack.enter_context(started), monkeypatch)
+        stack.callback(queue.may_load.set)
+        return queue
+
+    with ExitStack() as stack:
+        yield start_queue
+
+
+@pytest.mark.parametrize("model", [{}, {"window_groups": 1}, {"recurrent_groups": 1}], ids=str)
+def test_long_prefill_waits_for_the_hit_ahead_of_it(start, model):
+    queue = start(**model)
+    hit, long = queue.add(HIT), queue.add(LONG)
+    assert queue.run() == []
+    assert queue.finish() == [hit, long]
+    assert queue.engine.finish(hit) == [len(HIT)]
+    assert queue.manager.places._requests == {}
+
+
+def test_decoding_and_short_prefills_go_on(start):
+    queue = start()
+    decoding = queue.add([4], max_tokens=100)
+    queue.add(HIT)
+    queue.add(LONG)
+    short = queue.add([5] * 10)
+    queue.add([6] * 10)  # both together would cost the hit more than it saves
+    assert queue.run() == [decoding, short]
+    assert queue.scheduled.count(decoding) == STEPS
+
+
+def test_preempted_request_is_not_held(start):
+    queue = start()
+    queue.add(HIT)
+    resumed = queue.add(LONG, max_tokens=5)
+    queue.engine.scheduler.requests[resumed].append_output_token_ids(1)
+    assert queue.run() == [resumed]
+
+
+def test_higher_priority_is_not_held(start):
+    queue = start(policy="priority")
+    queue.add(HIT, priority=1)
+    queue.add(LONG, priority=1)
+    assert queue.run() == []
+    urgent = queue.add([4] * 320, priority=0)
+    assert queue.run(1) == [urgent]
+
+
+def test_request_that_nixl_carries_is_not_held(start):
+    queue = start()
+    queue.engine.scheduler.connector._has_siblings = True
+    queue.add(HIT)
+    carried = queue.add(LONG, do_remote_prefill=True)
+    assert queue.run(1) == [carried]
+
+
+def test_hung_load_holds_for_a_second_at_most(start):
+    queue = start()
+    hit, long = queue.add(HIT), queue.add(LONG)
+    assert queue.run() == []
+    queue.now_s += 1
+    assert queue.run(2) == [long]
+    queue.finish()
+    assert queue.engine.finish(hit) == [len(HIT)]
+
+
+def test_load_from_a_slow_source_holds_nothing(start):
+    from pinfold.engines.rates import SAMPLES, LoadSample
+
+    queue = start()
+    hit, long = queue.add(HIT), queue.add(LONG)
+    for source in [*set(queue.manager.find_hit_sources(hit, 0, 256).values())] * SAMPLES:
+        queue.manager.rates.record_load(LoadSample(0, source, len(HIT), seconds=2))
+    assert queue.run(1) == [long]
+
+
+def test_aborted_hit_holds_nothing(start):
+    from vllm.v1.request import RequestStatus
+
+    queue = start()
+    hit, long = queue.add(HIT), queue.add(LONG)
+    assert queue.run(1) == []
+    queue.engine.scheduler.finish_requests(hit, RequestStatus.FINISHED_ABORTED)
+    assert queue.run(1) == [long]
+
+
+def test_failed_load_ends_the_hold(start):
+    queue = start()
+    queue.is_load_intact = False
+    hit, long = queue.add(HIT), queue.add(LONG)
+    assert queue.run(1) == []
+    assert queue.finish() == [hit, long]
+    assert queue.engine.finish(hit) == [0]
+
+
+def test_held_miss_finds_what_was_stored_meanwhile(start):
+    queue = start()
+    prompt = [4] * 40
+    queue.add(HIT)
+    held = queue.add(prompt)
+    assert queue.run(1) == []
+    other = start()  # this engine's clock now counts for both
+    other.engine.serve_cold(prompt)
+    other.now_s += 11
+    queue.finish()
+    assert queue.engine.finish(held) == [len(prompt)]
+
+
+@pytest.fixture
+def may_answer(monkeypatch):
+    """While it is clear, lookups hang."""
+    from pinfold.engines.lookups import Lookup
+
+    event = Event()
+    event.set()
+    run = Lookup.run
+    monkeypatch.setattr(Lookup, "run", lambda lookup: event.wait() and run(lookup))
+    yield event
+    event.set()
+
+
+def test_quick_lookup_costs_no_step(start, may_answer, monkeypatch):
+    queue = start()
+    may_answer.clear()
+    monkeypatch.setattr(
+        "pinfold.engines.vllm.manager.wait", lambda futures, *_: (may_answer.set(), wait(futures))
+    )
+    miss = queue.engine.add([4] * 8)
+    assert queue.run(1) == [miss]
+
+
+def test_hung_directory_delays_one_step_by_5_ms(start, may_answer, monkeypatch):
+    queue = start()
+    queue.add([4], max_tokens=100)
+    assert queue.run(1)
+    may_answer.clear()
+    waits_s = []
+
+    def time_out(_futures, timeout_s):
+        waits_s.append(timeout_s)
+        queue.now_s += timeout_s
+
+    monkeypatch.setattr("pinfold.engines.vllm.manager.wait", time_out)
+    for _ in range(3):
+        for content in range(5, 10):
+            queue.engine.add([content] * 8)
+        queue.run(1)
+        queue.now_s += 0.1
+    assert waits_s == [pytest.approx(0.005)]
