@@ -124,6 +124,25 @@ def test_plain_model_hits_the_chunks_of_release_0_7(
 
 
 @SLOW
+def test_plain_model_hits_the_chunks_of_release_0_8(count_hit, model, tmp_path):
+    assert count_hit(model, partial(use_adapters_of, extract_release("5c4f2cc", tmp_path))) == 0
+    assert count_hit(model) == ALL
+
+
+@SLOW
+def test_one_rank_in_its_own_process_shares_despite_a_derived_field(cluster, model, tmp_path):
+    """The transformers backend writes `--dtype` into the configuration."""
+    model = copy_model(model, tmp_path, dtype="bfloat16")
+    extra = ALWAYS_LOAD | {"shards": 2}
+    overridden = MULTIPROCESS | {"hf_overrides": {"qk_norm": True}}
+    for flags, cached in [(MULTIPROCESS, 0), (LAYOUTS["tensor parallel"], ALL), (overridden, 0)]:
+        with start_engine(
+            model, cluster.endpoint, extra, model_impl="transformers", **flags
+        ) as llm:
+            assert llm.check(PROMPT) == cached
+
+
+@SLOW
 def test_config_that_a_worker_changes_splits_engines(count_hit, model):
     assert count_hit(model, **MULTIPROCESS) == 0
     assert count_hit(model, change_config_in_workers, **MULTIPROCESS) == 0
