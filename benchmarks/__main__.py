@@ -12,7 +12,8 @@ growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,0
 These run only if named:
 
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
-long_hits       the time until a hit is usable in vLLM on a busy device (needs `make engines`)
+vllm_queue      a busy vLLM's time to the first token, in virtual time (needs `make engines`)
+long_hits       whether vLLM's workers keep up with long hits and stores (needs `make engines`)
 long_lookups    the CPU time of a long lookup in vLLM and SGLang (needs `make engines`)
 sglang_loads    SGLang's load rate on the host and over a delayed link (needs `make engines`, root)
 ssd_hits        the CPU time of a hit from the host's own SSD (needs `make engines`)
@@ -55,6 +56,7 @@ DEFAULT_SECTIONS = "full_cache", "loads", "ssd_rate", "growth"
 SECTIONS = (
     *DEFAULT_SECTIONS,
     "busy_engine",
+    "vllm_queue",
     "long_hits",
     "long_lookups",
     "sglang_loads",

@@ -1,6 +1,7 @@
-"""The time until a hit is usable in vLLM on a busy device, against the last release.
+"""Whether the transfer pipeline of vLLM's workers keeps up with long hits on a busy device.
 
-`long_hits_probe.py` has the engine and its simulated device.
+`long_hits_probe.py` has the engine and its simulated device. Arrivals are regular, and results
+round to whole steps, so see `vllm_queue` for the time to the first token.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import json
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.bounds import HOST_MARGIN, check_ceiling, check_no_regression
 from benchmarks.engine_probes import start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
@@ -21,7 +23,6 @@ class Case(NamedTuple):
     requests: int
     slowdown: int
     """Real seconds per simulated second, so that two cores can do the work of eight ranks."""
-    gain_min: float
     steps_per_request: int = 1
     new_tokens: int = 5_376
     """The mean of recorded coding sessions."""
@@ -36,17 +37,18 @@ class Case(NamedTuple):
 
 
 CASES = (
-    Case(78_000, 0.6, requests=12, slowdown=5, gain_min=3),
-    Case(32_000, 0.5, requests=20, slowdown=3, gain_min=3),
-    Case(4_000, 0.5, requests=9, slowdown=1, gain_min=0.9),
-    Case(32_000, 0.03, requests=5, slowdown=6, gain_min=0.9, steps_per_request=20, new_tokens=256),
+    Case(78_000, 0.6, requests=12, slowdown=5),
+    Case(32_000, 0.5, requests=20, slowdown=3),
+    Case(4_000, 0.5, requests=9, slowdown=1),
+    Case(32_000, 0.03, requests=5, slowdown=6, steps_per_request=20, new_tokens=256),
 )
 
 
 class Result(NamedTuple):
     waits_s: list[float]
     """For each request, the simulated time from its arrival until its hit was usable."""
-    floor_s: float
+    expected_s: float
+    """The wait if only pinfold's number of steps and the link took time."""
     lost_hits: int
     """The requests that have recomputed a part of their hit."""
     dropped_shards: int
@@ -60,10 +62,9 @@ def compute_gain(ours: Result, released: Result) -> float:
 
 
 def list_failures(case: Case, ours: Result, released: Result) -> list[str]:
-    failures = []
-    gain = compute_gain(ours, released)
-    if gain < case.gain_min:
-        failures.append(f"{gain:.2f} times the speed of {VERSION}, below {case.gain_min}")
+    failures = check_no_regression("The speed", compute_gain(ours, released))
+    slowdown = median(ours.waits_s) / ours.expected_s
+    failures += check_ceiling("The wait, relative to the expected one", slowdown, HOST_MARGIN)
     if ours.lost_hits:
         failures.append(f"{ours.lost_hits} hits were lost")
     if ours.dropped_shards > released.dropped_shards:
@@ -72,7 +73,7 @@ def list_failures(case: Case, ours: Result, released: Result) -> list[str]:
 
 
 def _format_result(result: Result) -> tuple[str, ...]:
-    times_s = median(result.waits_s), max(result.waits_s), result.floor_s
+    times_s = median(result.waits_s), max(result.waits_s), result.expected_s
     return *map(format_figure, times_s), str(result.dropped_shards)
 
 
@@ -80,9 +81,17 @@ def run(_size: RunSize) -> SectionResult:
     section = SectionResult(
         "A 70B model on eight ranks, each with a simulated device and a link of 6 GB/s; one run."
     )
-    head = "Hit tokens", "Step", "Steps per request", "Median", "Worst", "Floor", "Dropped stores"
+    head = (
+        "Hit tokens",
+        "Step",
+        "Steps per request",
+        "Median",
+        "Worst",
+        "Expected",
+        "Dropped stores",
+    )
     times = Table("Simulated seconds from a request's arrival until its hit is usable", head, [])
-    gains = Table(f"Release {VERSION}", (*head, "Gain since"), [], is_published=False)
+    gains = Table(f"Release {VERSION}", (*head, "Gain since"), [])
     hits = json.dumps([(case.requests, case.hit_tokens) for case in CASES])
     try:
         with start_probes("long_hits_probe", hits) as probes:

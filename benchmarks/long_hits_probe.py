@@ -31,11 +31,10 @@ from vllm.v1.request import RequestStatus
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.engine_probes import answer_requests
 from pinfold import Key, Layout, connect
-
-# Release 0.7 has only these paths.
-from pinfold.engines import chunks, loads, lookups
-from pinfold.engines.paged import BlockCopier, CpuCopier
-from pinfold.engines.transfers import Transfers
+from pinfold.engines import chunks, lookups
+from pinfold.engines.transfer import loads
+from pinfold.engines.transfer.paged import BlockCopier, CpuCopier
+from pinfold.engines.transfer.transfers import Transfers
 from pinfold.engines.vllm import worker
 from tests.engines.modelless import Model, ModellessEngine, start_modelless_engine
 
@@ -164,9 +163,9 @@ def serve(engine: ModellessEngine, hardware: Hardware, case: Any) -> dict[str, f
     raise RuntimeError(f"only {len(waits_s)} of {case.requests} requests have started")
 
 
-def compute_floor_s(case: Any) -> float:
-    """Return the wait if only vLLM's steps and the link took time."""
-    lookup_steps = 1  # the scheduler asks for the answer once per step
+def compute_expected_s(case: Any) -> float:
+    """Return the wait if only pinfold's number of steps and the link took time."""
+    lookup_steps = 1  # eight ranks' lookup outlasts the scheduler's wait for it
     device_steps = 1  # the running step may still use the load's blocks
     link_steps = ceil(case.hit_tokens // CHUNK_TOKENS * LINK_SHARD_S / case.step_s)
     return float((ARRIVAL_STEPS + lookup_steps + device_steps + link_steps) * case.step_s)
@@ -190,7 +189,7 @@ def measure(engine: ModellessEngine, fields: dict[str, Any]) -> dict[str, Any]:
     new_shards = case.requests * (case.new_tokens // CHUNK_TOKENS) * MODEL.ranks
     return {
         "waits_s": list(waits_s.values()),
-        "floor_s": compute_floor_s(case),
+        "expected_s": compute_expected_s(case),
         "lost_hits": sum(hit < case.hit_tokens // CHUNK_TOKENS for hit in hits),
         "dropped_shards": max(0, new_shards - take_shard_counts(engine)["stored"]),
         "busy_cores": busy_cores,

@@ -272,7 +272,10 @@ def _assert_modes(scheduler: Any, model: Model) -> None:
 def start_modelless_engine(
     model: Model, kv_role: str = "kv_both", **options: Any
 ) -> Iterator[ModellessEngine]:
-    """Use `PinfoldConnector` if the options have an endpoint, and else vLLM's own offloading."""
+    """Use `PinfoldConnector` if the options have an endpoint, and else vLLM's own offloading.
+
+    Without options, the engine has no connector.
+    """
     is_pinfold = "endpoint" in options
     if is_pinfold:
         # Without a model, every load would be slower than recomputing.
@@ -284,7 +287,8 @@ def start_modelless_engine(
         kv_connector_extra_config={"blocks_per_chunk": 1} | options,
     )
     with ExitStack() as stack:
-        config = _make_config(stack.enter_context(TemporaryDirectory()), model, transfer)
+        folder = stack.enter_context(TemporaryDirectory())
+        config = _make_config(folder, model, transfer if options else None)
         kv = _plan_kv_cache(config, model)
         kv_cache_utils.init_none_hash(sha256)
         workers = []
@@ -296,6 +300,7 @@ def start_modelless_engine(
             outputs = StructuredOutputManager(config)
             kind = config.scheduler_config.get_scheduler_cls()
             scheduler = kind(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)
-        stack.callback(scheduler.connector.shutdown)
+        if options:
+            stack.callback(scheduler.connector.shutdown)
         _assert_modes(scheduler, model)
         yield ModellessEngine(scheduler, workers)

@@ -29,6 +29,7 @@ from benchmarks import (
     ssd_hits,
     ssd_rate,
     usable_hits,
+    vllm_queue,
 )
 from benchmarks.measure import (
     MeasuredSystem,
@@ -214,13 +215,30 @@ def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
     assert len(busy_engine.list_failures(engine_load.TCP, result)) == len(miss)
 
 
-@pytest.mark.parametrize("miss", [{}, {"waits_s": [1.01]}, {"lost_hits": 1}, {"dropped_shards": 1}])
 @pytest.mark.parametrize(
-    ("case", "gain"), list(zip(long_hits.CASES, [3, 3, 0.9, 0.9], strict=True))
+    ("baseline", "column"),
+    [
+        *[("released", column) for column in ("All", "2k miss", "32k miss", vllm_queue.END)],
+        *[("uncached", column) for column in ("All", "4k hit")],
+    ],
 )
-def test_long_hits_benchmark_fails_below_each_bound(case, gain, miss) -> None:
-    ours = long_hits.Result([1], floor_s=1, lost_hits=0, dropped_shards=0, busy_cores=1)
-    released = ours._replace(waits_s=[gain])
+def test_queue_benchmark_fails_above_each_bound(baseline, column) -> None:
+    [case] = [each for each in vllm_queue.CASES if each.hit_uncached_max]
+    ours = dict.fromkeys([*vllm_queue.COLUMNS, vllm_queue.END], 1.0)
+    result = vllm_queue.Result(ours, ours, uncached=dict.fromkeys(ours, 2.0), offloading=ours)
+    assert vllm_queue.list_failures(case, result) == []
+    faster = {baseline: getattr(result, baseline) | {column: 0.9}}
+    [failure] = vllm_queue.list_failures(case, result._replace(**faster))
+    assert failure.startswith(column)
+
+
+@pytest.mark.parametrize(
+    "miss", [{}, {"waits_s": [1.2]}, {"expected_s": 0.4}, {"lost_hits": 1}, {"dropped_shards": 1}]
+)
+@pytest.mark.parametrize("case", long_hits.CASES)
+def test_long_hits_benchmark_fails_below_each_bound(case, miss) -> None:
+    ours = long_hits.Result([1], expected_s=1, lost_hits=0, dropped_shards=0, busy_cores=1)
+    released = ours._replace(waits_s=[0.9])
     assert len(long_hits.list_failures(case, ours._replace(**miss), released)) == len(miss)
 
 
