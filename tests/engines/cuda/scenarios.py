@@ -202,7 +202,7 @@ def use_pool_on_second_device():
                 assert block.data_ptr() == pool[page].data_ptr()
                 assert torch.equal(block.cpu(), source)
             operations.value = 0
-        assert operations.value == 1, "a release waits for the device"
+        assert operations.value == 2, "a release waits for its stream, and then for the device"
     return list_contexts()
 
 
