@@ -75,6 +75,8 @@ def check_flush_gets_its_space(step: Step) -> None:
     evicted = _list_evicted_copies(step)
     if grant.slots >= request.slots or len(evicted) >= step.config.housekeeping_items:
         return
+    if any(copy.role is INCOMING for _, copy in iter_valid_facts(step, *SUCCESSES)):
+        return  # the batch ends at a copy that this heartbeat completes
     candidates = [
         copy
         for copy in list_copies_at(step.before, step.event.node)
@@ -125,10 +127,8 @@ def check_flush_evicts_no_more_than_asked(step: Step) -> None:
 
 def _is_new_flush_request(step: Step) -> bool:
     link = get_link(step.before, step.event.node)
-    ends_transfer = any(copy.role is INCOMING for _, copy in iter_valid_facts(step, *SUCCESSES))
     return (
         may_evict_at(step.after, step.event.node)
-        and not ends_transfer
         and SpaceRequest(*step.event.evict).id > SpaceGrant(*link.evicted).request
     )
 

@@ -335,17 +335,15 @@ def test_write_behind_evicts_nothing_if_pins_fill_the_disk(waiting, is_writing) 
 
 
 @pytest.mark.parametrize("keeps_running", [True, False])
-def test_heartbeat_that_seals_a_put_evicts_only_when_repeated(keeps_running) -> None:
+def test_heartbeat_that_seals_a_put_does_not_evict_it(keeps_running) -> None:
     world = DirectoryHarness(N1, capacity=100)
     old = world.put("old")
     new = world.execute(Create(make_spec("new"), N1, pin=False)).copy
     sender = N1, world.incarnation_of(N1), world.state.meta.term, 0
     facts = (Sealed(new, MANIFEST),)
-    heartbeat = Heartbeat(*sender, facts=facts, evict=(1, 1), keeps_running=keeps_running)
-    world.step(heartbeat)
-    assert {world.role_of(copy).name for copy in (old, new)} == {"AUTHORITATIVE"}
-    world.step(heartbeat)
-    assert [world.role_of(copy).name for copy in (old, new)] == ["FREEING", "AUTHORITATIVE"]
+    world.step(Heartbeat(*sender, facts=facts, evict=(1, 2), keeps_running=keeps_running))
+    assert world.role_of(new).name == "AUTHORITATIVE"
+    assert world.role_of(old).name == ("AUTHORITATIVE" if keeps_running else "FREEING")
 
 
 def test_write_behind_spares_the_newest_group_despite_late_reads() -> None:
