@@ -95,6 +95,12 @@ def check_locked_copy_stays(step: NodeStep) -> None:
             )
 
 
+def _was_abandoned(step: NodeStep, move: LocalMove) -> bool:
+    """Return whether the source has failed during this move, so that its spare has taken over."""
+    copy = step.before.copies[move.copy]
+    return find_stage(copy, move.source) is find_stage(copy, move.target) is Stage.RETIRING
+
+
 def _find_finished_move(step: NodeStep) -> LocalMove | None:
     op = step.op
     if op is None or op.kind is not OpKind.CLONE:
@@ -115,7 +121,7 @@ def check_finished_move_settles_target(step: NodeStep) -> None:
 def check_failed_move_is_undone(step: NodeStep) -> None:
     """TIER-1: a failed move releases its target, and the next one does not follow at once."""
     move = _find_finished_move(step)
-    if move and is_verified(step.before.copies[move.copy]):
+    if move and is_verified(step.before.copies[move.copy]) and not _was_abandoned(step, move):
         stage = find_stage(step.after.copies[move.copy], move.target)
         require(stage in (Stage.RETIRING, Stage.RELEASING), "TIER-1", "{} keeps its target", move)
         is_paused = step.after.move_retry_at > step.now or not step.config.move_retry_ms
@@ -135,7 +141,7 @@ def check_verified_move_takes_effect(step: NodeStep) -> None:
     if find_stage(copy, move.target) is Stage.VERIFIED:
         has_both = find_stage(copy, move.source) is Stage.VERIFIED
         require(not has_both, "TIER-1", "{} keeps two instances", copy)
-    elif state.moves.get(copy.id) == move:
+    elif state.moves.get(copy.id) == move and not _was_abandoned(step, move):
         is_locked = any(guard.stay and guard.copy == copy.id for guard in state.guards.values())
         require(is_locked, "TIER-1", "{} has no effect", move)
 
