@@ -1,4 +1,4 @@
-"""Each method that `AsyncConnection` implements anew submits what that of `Connection` does."""
+"""The methods of `AsyncConnection` submit the same calls as those of `Connection`."""
 
 import inspect
 
