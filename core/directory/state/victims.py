@@ -53,6 +53,18 @@ class SavedUse(NamedTuple):
 NEVER_USED: Final = AccessStats(0, 0, 0, 0, 0, 0)
 Scope = NodeName | tuple[NodeName, str] | tuple[()]
 Rank = tuple[Any, ...]
+"""A sort key of an eviction index, whose length depends on the policy's score.
+
+- A node's or store's is `(kind, *score, slots, group)`.
+- A tenant's is `(kind, priority, *score, slots, group)`.
+- That of the TTLs is `(expiry_ms, slots, group)`.
+"""
+RANK_KIND: Final = 0
+RANK_EXPIRY_MS: Final = 0
+RANK_SCORE: Final = 1
+RANK_PRIORITY: Final = 1
+RANK_SLOTS: Final = -2
+RANK_GROUP: Final = -1
 
 
 @define
