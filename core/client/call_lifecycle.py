@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 from pinfold.core import answers, commands, requests
-from pinfold.core.client import rpc
+from pinfold.core.client import lanes, rpc
 from pinfold.core.client.calls import CallId, Done, Failed, GetChunks, GetGroup, ReadRoute
 from pinfold.core.client.holds import abort_write, release_hold
 from pinfold.core.client.routes import build_failure_with_fallback_advice
@@ -19,7 +19,7 @@ from pinfold.core.client.sequencing import (
     may_call_take_effect,
     unqueue_commands,
 )
-from pinfold.core.client.state import BACKGROUND, CallRecord
+from pinfold.core.client.state import BACKGROUND, CallRecord, LaneId
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, State, why_unreadable
@@ -44,6 +44,7 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
         unqueue_commands(ctx, record.call)
     if record.stalled:
         record = remove_from_window_queue(ctx, record)
+    leave_lane(ctx, record)
     if record.sequence:
         detach_call_from_command(ctx, record.sequence, record.call)
     if record.writing is not None and record.copy is not None:
@@ -201,6 +202,35 @@ def long_poll_for_copy_condition(
     rpc.send_request(
         ctx, record.call, "await", DIRECTORY, message, extra_ms=slice_ms, after_ms=after_ms
     )
+
+
+def try_take_send_turn(
+    ctx: StepContext, record: CallRecord, node: Peer, lane: LaneId | None
+) -> bool:
+    """Return whether a transfer may send its next request now. If not, queue it.
+
+    The call keeps its place in the lane until `leave_lane`.
+    """
+    if lane:
+        if not record.lane:
+            lanes.open_lane(ctx.state, ctx.config, lane, ctx.now)
+            lanes.enqueue_call(ctx.state, lane, record)
+        if lanes.find_next_sender(ctx.state, lane) is not record:
+            return False
+    has_space = rpc.has_send_window_space(ctx, node)
+    if not has_space:
+        wait_for_send_window(ctx, record, node)
+    return has_space
+
+
+def leave_lane(ctx: StepContext, record: CallRecord) -> None:
+    """Remove a call from its lane's queue, if any, so that the next call can send."""
+    if record.lane:
+        queue = ctx.state.lanes[record.lane].queue
+        queue.remove(record.call)
+        if queue:
+            ctx.unblocked_nodes[record.lane.node] = None
+        record.lane = None
 
 
 def wait_for_send_window(ctx: StepContext, record: CallRecord, node: Peer) -> None:

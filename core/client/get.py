@@ -37,10 +37,11 @@ from pinfold.core.client.call_lifecycle import (
     extract_refusal,
     fail_call,
     finish_call,
+    leave_lane,
     long_poll_for_copy_condition,
     pause_call,
     release_call_resources,
-    wait_for_send_window,
+    try_take_send_turn,
 )
 from pinfold.core.client.calls import Done, Failed, GetGroup, GotGroup, LinkReport, ReadRoute
 from pinfold.core.client.holds import get_hold_if_active
@@ -218,7 +219,7 @@ def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> No
 
 
 def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
-    """Keep `read_window` requests in flight, and complete the read once all blocks have arrived."""
+    """Send as many requests as the windows allow, or complete a read that has all its blocks."""
     route = record.route
     blocks = requested_blocks(record)
     config = ctx.config
@@ -234,9 +235,11 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
     if is_streamed and route.tier < Tier.SSD and is_run_read(record):
         request_bytes = max(request_bytes, rpc.STREAMED_READ_BYTES)
     blocks_per_request = max(1, min(config.chunk_blocks_max, request_bytes // block_bytes))
-    while record.cursor < len(blocks) and (is_streamed or len(record.tokens) < config.read_window):
-        if not (is_streamed or rpc.has_send_window_space(ctx, route.address)):
-            wait_for_send_window(ctx, record, route.address)
+    lane = rpc.choose_lane(ctx, route, is_write=False)
+    # A run must be able to fill its lane, or the next run would advance beside it.
+    window = config.read_window * (len(record.positions) if lane and is_run_read(record) else 1)
+    while record.cursor < len(blocks) and (is_streamed or len(record.tokens) < window):
+        if not (is_streamed or try_take_send_turn(ctx, record, route.address, lane)):
             return
         chunk = blocks[record.cursor : record.cursor + blocks_per_request]
         ctx.update_call(record, cursor=record.cursor + len(chunk))
@@ -252,8 +255,10 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
             route.address,
             message,
             size=block_bytes * len(chunk),
+            lane=lane,
         ):
             return
+    leave_lane(ctx, record)
 
 
 def _on_blocks_received(

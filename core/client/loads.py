@@ -64,6 +64,7 @@ def _add_call(ctx: StepContext, load: CallRecord, op: Op, positions: tuple[int, 
     record.is_internal = True
     record.load = load.call
     record.positions = positions
+    record.rank = (*load.rank, positions[0])
     ctx.state.calls[record.call] = record
     return record
 

@@ -21,6 +21,7 @@ from pinfold.core.client import (
     cluster_change,
     get,
     holds,
+    lanes,
     loads,
     pacing,
     put,
@@ -66,6 +67,7 @@ from pinfold.core.client.state import (
     ClientState,
     Degradation,
     Exchange,
+    LaneId,
     SessionPhase,
     make_initial_state,
 )
@@ -195,6 +197,7 @@ def on_call(ctx: StepContext, event: Call, run_puts: list[CallRecord] | None = N
     if state.session.phase is SessionPhase.OPEN:
         ctx.schedule_wakeup(state.session.renew_at)
     state.calls[event.call] = record = CallRecord(event.call, event.op, ctx.now, deadline)
+    record.rank = ctx.rank_new_call()
     if isinstance(event.op, GetGroup | ReadRoute):
         get.start_get(ctx, record)
     elif isinstance(event.op, GetChunks):
@@ -431,7 +434,7 @@ def _may_relayed_read_have_arrived_early(
 def resume_stalled_calls(ctx: StepContext) -> None:
     """Resume the calls that flow control has blocked at a node, now that fewer bytes are in flight.
 
-    The calls resume in the order in which they were blocked.
+    The calls resume in the order in which they were blocked, and then in that of their lanes.
     """
     node = next(iter(ctx.unblocked_nodes))
     del ctx.unblocked_nodes[node]
@@ -439,15 +442,20 @@ def resume_stalled_calls(ctx: StepContext) -> None:
         record = call_lifecycle.remove_from_window_queue(
             ctx, ctx.state.calls[next(iter(ctx.state.stalled[node]))]
         )
-        if isinstance(record.op, WriteBlocks):
-            put.write_blocks(ctx, record)
-        else:
-            (
-                put.send_write_requests
-                if isinstance(record.op, PutGroup)
-                else get.send_read_requests
-            )(ctx, record)
-        deliver_completions(ctx)
+        _resume_transfer(ctx, record)
+    for lane in (LaneId(node, is_write=False), LaneId(node, is_write=True)):
+        while (sender := lanes.find_next_sender(ctx.state, lane)) and not sender.stalled:
+            _resume_transfer(ctx, sender)
+
+
+def _resume_transfer(ctx: StepContext, record: CallRecord) -> None:
+    if isinstance(record.op, WriteBlocks):
+        put.write_blocks(ctx, record)
+    elif isinstance(record.op, PutGroup):
+        put.send_write_requests(ctx, record)
+    else:
+        get.send_read_requests(ctx, record)
+    deliver_completions(ctx)
 
 
 def fire_due_timers(ctx: StepContext) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 from attrs import define
 
 from pinfold.core.answers import Route
-from pinfold.core.client import pacing
+from pinfold.core.client import lanes, pacing
 from pinfold.core.client.calls import CallId, StreamReport
 from pinfold.core.client.state import (
     BACKGROUND,
@@ -21,12 +21,13 @@ from pinfold.core.client.state import (
     ClientConfig,
     ClientState,
     Exchange,
+    LaneId,
     Timer,
 )
 from pinfold.core.effects import Reply, Send
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import GroupId, NodeName, Peer
+from pinfold.core.ids import GroupId, NodeName, Peer, Tier
 from pinfold.core.limits import THROTTLED
 
 BUSY_WAIT_FACTOR: Final = 5
@@ -99,6 +100,9 @@ class StepContext:
     def new_token(self) -> str:
         self.state.tokens += 1
         return f"{self.config.boot}.{self.state.tokens}"
+
+    def rank_new_call(self) -> tuple[int, ...]:
+        return self.now, len(self.state.calls)
 
     def draw_backoff_ms(self, attempt: int) -> int:
         """Return a random delay in ms before retry number `attempt`, and advance the seed."""
@@ -245,6 +249,7 @@ def send_request(
     after_ms: int = 0,
     size: int = 0,
     sharers: tuple[tuple[CallId, GroupId], ...] = (),
+    lane: LaneId | None = None,
 ) -> bool:
     """Send a request that already has its token, and resend it until it is answered.
 
@@ -266,12 +271,15 @@ def send_request(
         extra_ms,
         size,
         sharers,
+        lane,
     )
     ctx.state.exchanges[exchange.token] = exchange
     if after_ms:
         ctx.schedule_wakeup(timer.due)
     if size:
         ctx.state.flights[target] = ctx.state.flights.get(target, 0) + size
+    if lane:
+        lanes.add_request(lanes.open_lane(ctx.state, ctx.config, lane, ctx.now), exchange)
     if owner != BACKGROUND:
         record = ctx.state.calls[owner]
         record.tokens += (exchange.token,)
@@ -295,18 +303,21 @@ def _should_fail_fast(ctx: StepContext, exchange: Exchange) -> bool:
     )
 
 
+def _shows_life(ctx: StepContext, node: Peer) -> bool:
+    last_seen = ctx.state.heard.get(node)
+    return last_seen is not None and last_seen > ctx.now - ctx.config.node_attempt_ms
+
+
 def _is_queued_at_node(ctx: StepContext, exchange: Exchange) -> bool:
     """Whether an overdue transfer is probably queued behind others on a busy network.
 
     That is assumed while its node keeps answering other requests, and resending would then only add
     load. The wait is bounded, because the request may have been lost.
     """
-    last_seen = ctx.state.heard.get(exchange.target)
     wait_max_ms = BUSY_WAIT_FACTOR * ctx.config.node_attempt_ms
-    is_alive = last_seen is not None and last_seen > ctx.now - ctx.config.node_attempt_ms
     return (
         exchange.size > 0
-        and is_alive
+        and _shows_life(ctx, exchange.target)
         and ctx.now - exchange.started < exchange.timer.attempts * wait_max_ms
     )
 
@@ -319,6 +330,19 @@ def has_send_window_space(ctx: StepContext, target: Peer) -> bool:
 def is_streamed(ctx: StepContext, route: Route) -> bool:
     """Whether all requests of a transfer start at once, because its stream has backpressure."""
     return route.address in ctx.state.streamed and route.size_bytes >= STREAMED_BYTES_MIN
+
+
+def choose_lane(ctx: StepContext, route: Route, *, is_write: bool) -> LaneId | None:
+    """Return the lane of a transfer, or None if it needs none.
+
+    A small transfer adds little to a queue, and a stream has backpressure. A read from storage can
+    be slow on an idle link, and must not delay the reads from memory.
+    """
+    is_small = route.size_bytes < ctx.config.flight_bytes_max // FLIGHT_REQUESTS_MAX
+    reads_storage = not is_write and route.tier >= Tier.SSD
+    if is_small or reads_storage or is_streamed(ctx, route):
+        return None
+    return LaneId(route.address, is_write)
 
 
 def on_stream_report(ctx: StepContext, report: StreamReport) -> None:
@@ -391,6 +415,20 @@ def _fail_pending_request(ctx: StepContext, exchange: Exchange, refusal: Refusal
     ctx.completions.append(
         Completion(exchange.owner, exchange.slot, refusal, message=exchange.message)
     )
+    if exchange.lane and refusal.reason == "Unreachable" and not _shows_life(ctx, exchange.target):
+        _fail_queued_calls(ctx, exchange, ctx.state.lanes[exchange.lane].queue, refusal)
+
+
+def _fail_queued_calls(
+    ctx: StepContext, failed: Exchange, queue: list[CallId], refusal: Refusal
+) -> None:
+    """Fail the attempts behind an unanswered request, or each would wait for its node in turn."""
+    others = [call for call in queue if call != failed.owner]
+    ctx.completions.extend([Completion(call, failed.slot, refusal) for call in others])
+    if queue and (breaker := ctx.state.breakers.get(failed.target)):
+        # The unsent requests would have timed out too, so one more failure opens the breaker.
+        failures = max(breaker.failures, ctx.config.breaker.failures - 1)
+        ctx.state.breakers[failed.target] = evolve(breaker, failures=failures)
 
 
 def drop_pending_request(ctx: StepContext, exchange: Exchange) -> None:
@@ -407,6 +445,11 @@ def drop_pending_request(ctx: StepContext, exchange: Exchange) -> None:
     record = ctx.state.calls.get(exchange.owner)
     if record is not None and exchange.owner != BACKGROUND:
         record.tokens = tuple([token for token in record.tokens if token != exchange.token])
+        if exchange.lane:
+            lane = ctx.state.lanes[exchange.lane]
+            lanes.remove_request(lane, ctx.config, exchange, record.deadline, ctx.now)
+            if lane.queue:
+                ctx.unblocked_nodes[exchange.target] = None
 
 
 def schedule_request_resend(

@@ -101,6 +101,7 @@ def _add_internal_call(
     call = f"run/{ctx.new_token()}"
     record = ctx.state.calls[call] = CallRecord(call, op, ctx.now, deadline, is_internal=True)
     record.riders = tuple([rider.call for rider in riders])
+    record.rank = riders[0].rank if riders else ctx.rank_new_call()
     for rider in riders:
         rider.step = "run"
         rider.carrier = call

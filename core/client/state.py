@@ -137,7 +137,7 @@ class ClientConfig:
     write_chunk_bytes: int = 1 << 20
     """Target payload size of one write request to a node. On a stream, it is at least 8 MiB."""
     write_window: int = 8
-    """Maximum write requests in flight per put, unless it uses a stream."""
+    """Maximum write requests in flight per put or chunk of a run, unless it uses a stream."""
     read_chunk_bytes: int = 1 << 20
     """Target payload size of one read request to a node. For a run in memory, on a stream, it is at
     least 8 MiB.
@@ -145,7 +145,7 @@ class ClientConfig:
     chunk_blocks_max: int = 256
     """Maximum blocks in one request to a node."""
     read_window: int = 8
-    """Maximum read requests in flight per get, unless it uses a stream."""
+    """Maximum read requests in flight per get or chunk of a run, unless it uses a stream."""
     flight_bytes_max: int = 64 << 20
     """Maximum bytes in flight to and from one node, across all calls. May be exceeded by one
     request, and by streams.
@@ -227,6 +227,23 @@ class PendingCommand:
         return [item.owner for item in self.items if item.owner != BACKGROUND]
 
 
+class LaneId(NamedTuple):
+    node: Peer
+    is_write: bool
+
+
+@define
+class Lane(UpdatedInPlace):
+    """One direction of the link to a node (see `lanes.py`)."""
+
+    window_bytes: int
+    measured_ms: int
+    requests: int = 0
+    flight_bytes: int = 0
+    queue: list[CallId] = field(factory=list)
+    """The calls that have requests to send, by `CallRecord.rank`."""
+
+
 @define
 class Exchange(UpdatedInPlace):
     """A pending query or node request, which is resent unchanged until it is answered.
@@ -249,6 +266,10 @@ class Exchange(UpdatedInPlace):
     """The payload that the request sends or asks for, in bytes."""
     sharers: tuple[tuple[CallId, GroupId], ...] = ()
     """The calls that share this `Locate`, each with the group that it needs."""
+    lane: LaneId | None = None
+    """The lane whose window this request counts toward, or None."""
+    lane_bytes: int = 0
+    """The payload in flight on that lane once this request was sent."""
 
 
 class SessionPhase(IntEnum):
@@ -319,7 +340,7 @@ class CallRecord(UpdatedInPlace):
 
     It waits for a command's response (`queued` or `sequence`), for other requests (`tokens`), for a
     route lookup (`sought`), for the time `sleep_until`, or for space in a node's flow control
-    window (`stalled`).
+    window (`stalled`) or in a `lane`.
     """
 
     call: CallId
@@ -384,6 +405,10 @@ class CallRecord(UpdatedInPlace):
     """The chunks of that call that this one looks up or reads."""
     results: dict[int, GotGroup | Failed] = field(factory=dict)
     """The results that a `GetChunks` call has so far, by position."""
+    rank: tuple[int, ...] = ()
+    """Sorts calls in the order in which they were made, and so a chain's chunks from its start."""
+    lane: LaneId | None = None
+    """The lane in whose queue the call waits, or None."""
 
     @property
     def origin(self) -> CallId:
@@ -484,6 +509,8 @@ class ClientState:
     """The nodes to which the transport has streams."""
     unreachable: tuple[Peer, ...] = soft(())
     """The nodes in the last `LinkReport`."""
+    lanes: dict[LaneId, Lane] = soft(dict)
+    """The lanes that were used recently."""
 
     def copy(self) -> ClientState:
         """Return an independent state."""
@@ -500,6 +527,17 @@ def make_initial_state(config: ClientConfig) -> ClientState:
         config.seed,
         make_full_token_bucket(config.calls_burst),
         make_full_token_bucket(config.retries_burst),
+    )
+
+
+def _is_lane_consistent(state: ClientState, lane_id: LaneId) -> bool:
+    lane = state.lanes[lane_id]
+    sizes = [each.size for each in state.exchanges.values() if each.lane == lane_id]
+    waiting = [call for call, record in state.calls.items() if record.lane == lane_id]
+    return (
+        (lane.requests, lane.flight_bytes) == (len(sizes), sum(sizes))
+        and sorted(waiting, key=repr) == sorted(lane.queue, key=repr)
+        and (not waiting or lane_id.node in state.flights)  # only a response resumes them
     )
 
 
@@ -529,6 +567,7 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
             or record.tokens
             or record.sought
             or record.stalled
+            or record.lane
             or record.sleep_until
             or call in loads
             or (record.carrier in state.calls and call in state.calls[record.carrier].riders)
@@ -559,6 +598,11 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
             flights[exchange.target] = flights.get(exchange.target, 0) + exchange.size
     if flights != state.flights:
         violations.append(f"{state.flights} bytes are recorded as in flight, expected {flights}")
+    violations += [
+        f"{lane_id} disagrees with its requests or calls"
+        for lane_id in state.lanes
+        if not _is_lane_consistent(state, lane_id)
+    ]
     violations += [
         f"exchange {token} has a wrong owner"
         for token, exchange in state.exchanges.items()

@@ -156,6 +156,7 @@ RARE_SETTINGS: Final[dict[str, dict[str, Any]]] = {
         "flight_bytes_max": [16, 1_024],
     },
     "constants": {
+        "client.lanes.INITIAL_WINDOW_BYTES": 1,
         "client.relocation.TRIES_MAX": 2,
         "client.rpc.FLIGHT_REQUESTS_MAX": 2,
         "client.runs.HEAD_BYTES_MAX": 1,

@@ -6,6 +6,8 @@ import pytest
 from pinfold.core.client.pacing import TokenBucket
 from pinfold.core.client.state import (
     ClientState,
+    Lane,
+    LaneId,
     QueuedCommand,
     audit_client_state,
     make_initial_state,
@@ -23,6 +25,8 @@ from tests.support.client_step import (
     make_context,
 )
 
+LANE = LaneId(NODE, is_write=True)
+
 
 def make_full_context():
     """Return a consistent state with every kind of wait, and each table at its limit."""
@@ -39,6 +43,7 @@ def make_full_context():
     state.stalled[NODE] = {add_call(ctx, PUT, "stalled", stalled=NODE).call: None}
     add_call(ctx, PUT, "paused", sleep_until=9, hold=add_hold(ctx))
     state.routes["a"] = state.left["b"] = 1
+    state.lanes[LANE] = Lane(1, 0)
     state.breakers = dict.fromkeys("ab")
     state.lost_holds = (HOLD,) * 3
     return ctx
@@ -67,6 +72,7 @@ def test_copy_is_equal_and_shares_nothing_mutable() -> None:
             assert getattr(copy, name) is not getattr(state, name), name
     for name, key in (("calls", "sent"), ("exchanges", "t"), ("stalled", NODE)):
         assert getattr(copy, name)[key] is not getattr(state, name)[key]
+    assert copy.lanes[LANE].queue is not state.lanes[LANE].queue
 
 
 @pytest.mark.parametrize(
@@ -88,6 +94,8 @@ def test_copy_is_equal_and_shares_nothing_mutable() -> None:
             ["asking waits for a lost exchange t", "in flight"],
         ),
         (lambda state: state.stalled.clear(), ["stalled waits for capacity"]),
+        (lambda state: state.lanes[LANE].queue.append("sent"), ["disagrees"]),
+        (lambda state: setattr(state.exchanges["t"], "lane", LANE), ["disagrees"]),
         (lambda state: state.holds.clear(), ["paused uses an unknown hold"]),
         (lambda state: state.flights.update({NODE: 8}), ["in flight"]),
         (lambda state: setattr(state.exchanges["u"], "owner", "sent"), ["u has a wrong owner"]),
