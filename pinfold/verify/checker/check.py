@@ -20,6 +20,7 @@ from pinfold.core.ids import Role, State
 from pinfold.core.node.state import NodeState
 from pinfold.core.reports import Condition
 from pinfold.verify.checker import counterexample, play
+from pinfold.verify.checker.participants import NO_OUTPUTS
 from pinfold.verify.checker.pool import compute_collision_probability
 from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.successors import CRASH_BEFORE_SEND, CRASH_DURING_COMMIT, LOST_RESPONSE
@@ -101,6 +102,9 @@ def check_world(
     ):
         world = World(file)
         search_result = explore(world.packed, states_max=states_max, progress=progress)
+        if not search_result.states:  # the setup has failed, so no scenario can start
+            search_result.path = [((), (step, NO_OUTPUTS)) for step in world.setup_steps]
+            return _build_result(world, search_result, mutant, coverage, states_max)
         result = _build_result(world, search_result, mutant, coverage, states_max)
         script = (
             play.format_counterexample_script(world, search_result) if result.transcript else []

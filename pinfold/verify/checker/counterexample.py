@@ -29,6 +29,8 @@ def format_transcript(participants: Participants, result: SearchResult) -> list[
     `->` marks a message in flight, and `=>` a response that a client receives.
     """
     lines = [f"world {participants.file.name}: {participants.file.about}"]
+    if not result.states:
+        lines.append("the violation occurs during the setup, before the clients start:")
     for number, (_, label) in enumerate(result.path, 1):
         lines.append(f"{number:3}  {format_step(participants, label[0])}")
         lines += [f"       {line}" for line in format_outputs(participants, label)]
@@ -133,8 +135,9 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
     steps: list[tuple[str, State]] = []
     action = "begin"
     for state, label in result.path:
-        if state:
-            steps.append((action, state))
+        if not state:  # a step of the setup
+            continue
+        steps.append((action, state))
         action = (
             format_scenario_line(world.participants, label[0], state[world.fixed :])
             if label[0]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from typing import Final
 
 from pinfold.verify.checker.responses import find_line_result
 from pinfold.verify.checker.scripted_client import (
@@ -17,18 +16,7 @@ from pinfold.verify.checker.scripted_client import (
 )
 from pinfold.verify.checker.step_cache import Label
 from pinfold.verify.checker.successors import Successor, SuccessorGenerator
-
-PREREQUISITES: Final = {
-    "write": "a `create` that reserved a new copy",
-    "read": "a successful `pin` or `write`",
-    "guard": "a successful `pin` or `write`",
-    "let": "a successful `guard`",
-    "unpin": "a successful `pin` or `create`",
-    "unref": "a successful `ref`",
-    "cancel": "a successful `move`",
-    "drop": "a successful `replicate`",
-}
-"""What must come earlier in the same script, or else the client skips the instruction."""
+from pinfold.verify.checker.verbs import VERBS
 
 
 class LineRecorder:
@@ -104,7 +92,7 @@ def _explain(instruction: Instruction, outcomes: Counter[str]) -> str:
     if usual is None and outcomes:
         return "never ran: its expression is always false"
     if usual is None:
-        needed = "" if instruction.is_call else PREREQUISITES.get(instruction.verb)
+        needed = "" if instruction.is_call else VERBS[instruction.verb].needs
         return f"never ran: it needs {needed}" if needed else "never ran, or never got a response"
     if OK not in instruction.intended_outcomes:
         return f"never got {' or '.join(instruction.intended_outcomes)}; it usually gets {usual}"

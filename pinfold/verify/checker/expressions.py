@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from difflib import get_close_matches
 from functools import cache
 from types import CodeType
 from typing import Any, Final
 
-from attrs import define
+from attrs import define, fields_dict, has
 
 from pinfold.core import answers, commands, effects, events, ids, reports, requests
 from pinfold.core.client import calls, routes
@@ -15,7 +16,7 @@ from pinfold.core.directory.records import holds, transitions
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.node import flushing, local_moves, tier_space, tiering
-from pinfold.verify.checker.world_file import WorldFile, WorldFileError
+from pinfold.verify.checker.world_file import WorldFile, WorldFileError, check_keys, format_choices
 
 TIER_MODULES: Final = (tiering, local_moves, flushing, tier_space)
 MODULES: Final = (client_state, routes, holds, transitions, *TIER_MODULES, ids, effects, events)
@@ -55,25 +56,56 @@ class Expressions:
             ),
         }
 
-    def evaluate(self, text: str, **variables: Any) -> Any:
+    def evaluate(self, place: str, text: str, /, **variables: Any) -> Any:
+        """Return an expression's value, or raise `WorldFileError` with its `place` in the file."""
         try:
             return eval(_compile(text), self.names | variables)  # noqa: S307
         except Exception as error:  # noqa: BLE001
-            raise WorldFileError(f"world {self.file.name}: {text!r} raised {error!r}") from None
+            problem = self._explain(error, list(variables))
+            raise self.make_error(place, f"{text!r} raised {problem}") from None
+
+    def make_error(self, place: str, problem: str) -> WorldFileError:
+        return WorldFileError(f"world {self.file.name}: {place}: {problem}")
+
+    def _explain(self, error: Exception, variables: list[str]) -> str:
+        problem = f"{type(error).__name__}: {getattr(error, 'msg', error)}"
+        declared = [group.name for group in self.file.groups]
+        declared += [node.name for node in self.file.nodes]
+        declared += [name for name, _ in self.file.stores]
+        if isinstance(error, AttributeError) and error.name:
+            if members := [name for name in dir(error.obj) if not name.startswith("_")]:
+                return f"{problem}; {format_choices(error.name, members)}"
+        if isinstance(error, NameError) and error.name:
+            names = [*variables, *declared]
+            names += get_close_matches(error.name, self.names.keys() - names, 1, 0.75)
+            return f"{problem}; {format_choices(error.name, names)}, or the core's classes"
+        if isinstance(error, KeyError):
+            for name in declared:
+                if error.args == (self.names.get(name),):
+                    return f"KeyError: {name}, which can be absent; test `{name} in ...` first"
+        return problem
 
     def override(self, name: str, value: Any, **variables: Any) -> Any:
         """Apply the world's override of `name`: a table of fields, or an expression of `it`."""
         change = self.file.overrides.get(name)
+        if not change:
+            return value
+        place = f"the override of {name}"
+        kind = type(value)
         if isinstance(change, dict):
+            if has(kind):
+                check_keys(self.file.name, place, change, sorted(fields_dict(kind)))
             change = f"evolve(it, **{change})"
-        changed = self.evaluate(change, it=value, evolve=evolve, **variables) if change else value
-        if name not in ("message", "io") and type(changed) is not type(value):
-            raise WorldFileError(f"the override of {name} must give a {type(value).__name__}")
+        changed = self.evaluate(place, str(change), it=value, evolve=evolve, **variables)
+        if name not in ("message", "io") and type(changed) is not kind:
+            raise self.make_error(
+                place, f"write a table of fields, or an expression that gives a {kind.__name__}"
+            )
         return changed
 
     def check(self, scope: str, **variables: Any) -> None:
         """Raise `InvariantViolation` if one of the world's properties of `scope` is false."""
-        for line in self.file.properties.get(scope, ()):
+        for number, line in enumerate(self.file.properties.get(scope, ()), 1):
             invariant, _, text = line.partition(": ")
-            if not self.evaluate(text, **variables):
+            if not self.evaluate(f"{scope} property {number}", text, **variables):
                 raise InvariantViolation(invariant, f"expected {' '.join(text.split())}")

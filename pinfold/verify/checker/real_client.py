@@ -15,6 +15,7 @@ from attrs import Factory, define
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import Client
 from pinfold.core.client.calls import (
+    AskNode,
     Call,
     Calls,
     CancelCall,
@@ -52,7 +53,6 @@ from pinfold.verify.checker.scripted_client import (
     Script,
     make_dead_client,
 )
-from pinfold.verify.checker.world_file import WorldFileError
 from pinfold.verify.promises import check_client_step
 
 RETRY_MS: Final = 100
@@ -191,6 +191,10 @@ def _start_instruction(
         for spec in [op.spec] if isinstance(op, PutGroup) else participants.specs:
             if len(written) == len(spec.sizes):
                 participants.offer(spec, written)
+        if isinstance(op, AskNode | Send):
+            _check_node_exists(
+                participants, _name_line(participants, model, instruction), op.target
+            )
         if isinstance(op, Op):
             call = f"{model.line}.{index}" if index else str(model.line)
             application.running[call] = instruction, op
@@ -200,7 +204,11 @@ def _start_instruction(
         elif isinstance(op, Send):
             sends.append((op.target, op.message))
         elif not isinstance(op, ClientEvent):
-            raise WorldFileError(f"{instruction.expression!r} is no call, message or client event")
+            raise participants.expressions.make_error(
+                _name_line(participants, model, instruction),
+                f"{instruction.expression!r} is no call, message or client event; write a command "
+                "such as Pin(g), an operation such as GetGroup(g), put(...), ask(...) or Send(...)",
+            )
         else:
             application.inbox += (participants.intern_message(f"client/{name}", op),)
     calls = [Call(call, op) for call, (_, op) in application.running.items()]
@@ -212,6 +220,17 @@ def _start_instruction(
         outcome = OK if value or value == [] else SKIPPED
         action.results = (LineResult(instruction, outcome),)
     return evolve(action, send=(*action.send, *sends))
+
+
+def _name_line(participants: Participants, model: ClientModel, instruction: Instruction) -> str:
+    return f"client {participants.clients[model.index]}, line {instruction.line + 1}"
+
+
+def _check_node_exists(participants: Participants, place: str, address: str) -> None:
+    kind, _, name = address.partition("/")
+    if kind == "node" and name not in participants.nodes:
+        problem = f"unknown node {name!r}; choose from {', '.join(participants.nodes)}"
+        raise participants.expressions.make_error(place, problem)
 
 
 def _releases(application: Application, op: Op, hold: HoldId) -> bool:
@@ -242,7 +261,10 @@ def _build_operation(
     application = model.application
     if instruction.expression:
         return participants.expressions.evaluate(
-            instruction.expression, put=put, **application.variables
+            _name_line(participants, model, instruction),
+            instruction.expression,
+            put=put,
+            **application.variables,
         )
     group = participants.specs[participants.groups.index(instruction.group)].group
     node = NodeName(instruction.place)
@@ -321,7 +343,11 @@ def _record_call_result(
     _check_outcome_is_listed(application, instruction, reason, outcome)
     variables = {"it": value, "reason": reason, "outcome": outcome, **application.variables}
     if instruction.expected and not participants.expressions.evaluate(
-        instruction.expected, client=application.machine.state, op=op, **variables
+        _name_line(participants, model, instruction),
+        instruction.expected,
+        client=application.machine.state,
+        op=op,
+        **variables,
     ):
         application.violation = ("ANSWER-1", f"expected {instruction.expected}, got {outcome}")
     if isinstance(outcome, Failed):

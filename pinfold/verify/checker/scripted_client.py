@@ -19,9 +19,11 @@ from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, Runs, Sess
 from pinfold.verify.checker.keys import Key
 from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
 from pinfold.verify.checker.participants import DIRECTORY, Participants
-from pinfold.verify.checker.world_file import WorldFileError
+from pinfold.verify.checker.verbs import CALLS, COMMANDS, FINAL_VERBS, VERBS
+from pinfold.verify.checker.world_file import WorldFileError, format_choices
 
 CRASH: Final = "crash_client"
+SETUP: Final = "setup"
 OK: Final = "ok"
 SKIPPED: Final = "skipped"
 """The result of a `call` line whose expression is false."""
@@ -327,26 +329,8 @@ def _make_node_request_action(
     return ClientAction(label, ANY_TIME, waiting, ((str(known_copy.node), message),))
 
 
-COMMANDS: Final = (
-    "create",
-    "pin",
-    "unpin",
-    "ref",
-    "unref",
-    "move",
-    "cancel",
-    "replicate",
-    "drop",
-    "evict",
-    "release",
-    "drain",
-)
-REQUESTS: Final = ("write", "guard", "let", "read")
-CALLS: Final = ("put", "get", "pin", "unpin")
 EXPRESSION_LINE: Final = re.compile(r"(then )?(async )?call (?:(\w+) = )?(.*?\(.*?)(?: => (.*))?")
 OUTCOMES: Final = re.compile(r" ->((?: [?!]?\w+)+)(?= => |$)")
-FINAL_VERBS: Final = ("close", "die")
-VERBS_WITHOUT_GROUP: Final = ("release", *FINAL_VERBS)
 
 
 @define(frozen=True)
@@ -384,38 +368,47 @@ Script = tuple[tuple[Instruction, ...], ...]
 
 
 def parse_script(
-    world: str, lines: Sequence[str], groups: Sequence[str], places: Sequence[str]
+    world: str,
+    lines: Sequence[str],
+    groups: Sequence[str],
+    places: Sequence[str],
+    owner: str = "script",
 ) -> Script:
-    """Parse a client's script. Raises `WorldFileError`.
+    """Parse a client's script. Raises `WorldFileError`, which names `owner` and the line.
 
     `die` is appended unless the last line already ends the client.
     """
-    script = tuple(
-        tuple(_parse_alternative(world, number, part, groups, places) for part in line.split("|"))
-        for number, line in enumerate(lines)
-    )
-    if len({each.is_call for line in script for each in line}) > 1:
-        raise WorldFileError(
-            f"world {world}: a script cannot mix `call` lines with other instructions"
-        )
+    script: Script = ()
+    for number, text in enumerate(lines):
+        where = f"world {world}: {owner}, line {number + 1}"
+        line = [_parse_alternative(where, number, part, groups, places) for part in text.split("|")]
+        script = (*script, tuple(line))
+        if owner == SETUP and any(each.is_call for each in line):
+            raise WorldFileError(f"{where}: the setup cannot use `call`; use {', '.join(VERBS)}")
+        if any(each.is_call != script[0][0].is_call for each in line):
+            raise WorldFileError(
+                f"{where}: a script cannot mix `call` lines with other instructions; "
+                "give each kind its own client"
+            )
     if not script or any(each.verb not in FINAL_VERBS for each in script[-1]):
         script = (*script, (Instruction("die"),))
     return script
 
 
 def _parse_alternative(
-    world: str, number: int, text: str, groups: Sequence[str], places: Sequence[str]
+    where: str, number: int, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
     line = " ".join(text.split())
     listed = " ".join(OUTCOMES.findall(line)).split()
     for outcome in listed:
         if outcome not in (OK, f"!{SKIPPED}", f"!{EMPTY}") and outcome.lstrip("?!") not in REFUSALS:
-            raise WorldFileError(f"world {world}: unknown outcome {outcome!r} in {text!r}")
+            choices = format_choices(outcome, [OK, f"!{SKIPPED}", f"!{EMPTY}", *sorted(REFUSALS)])
+            raise WorldFileError(f"{where}: unknown outcome {outcome!r} in {text!r}; {choices}")
     line = OUTCOMES.sub("", line)
-    instruction = _parse_instruction(world, line, groups, places)
+    instruction = _parse_instruction(where, line, groups, places)
     if not instruction.is_call and not all(each.startswith("!") for each in listed):
         raise WorldFileError(
-            f"world {world}: only a `call` line can list outcomes, not {text!r}; "
+            f"{where}: only a `call` line can list outcomes, not {text!r}; "
             "declare an intended refusal as `-> !REASON`"
         )
     return evolve(
@@ -435,7 +428,7 @@ def _list_intended_outcomes(listed: Sequence[str]) -> tuple[str, ...]:
 
 
 def _parse_instruction(
-    world: str, text: str, groups: Sequence[str], places: Sequence[str]
+    where: str, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
     if match := EXPRESSION_LINE.fullmatch(text):
         then, cancellable, variable, expression, expected = match.groups("")
@@ -453,20 +446,25 @@ def _parse_instruction(
     is_call = tokens[is_async : is_async + 1] == ["call"]
     tokens = tokens[is_async + is_call :]
     verb = tokens[0] if tokens else ""
-    if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *FINAL_VERBS, "prefetch")):
-        raise WorldFileError(f"world {world}: unknown instruction {text!r}")
+    verbs = CALLS if is_call else VERBS
+    if verb not in verbs:
+        calls = [f"call {each}" for each in (*CALLS, "EXPRESSION")]
+        written = f"call {verb}" if is_call or verb in CALLS else verb
+        choices = format_choices(written, calls if is_call else [*VERBS, *calls])
+        raise WorldFileError(f"{where}: unknown instruction {text!r}; {choices}")
+    form = f"{'call ' * is_call}{verb} {verbs[verb].arguments}".strip()
+    usage = f"write `{form}` (groups: {', '.join(groups)}; nodes and stores: {', '.join(places)})"
+    takes_group = "GROUP" in form
     group = place = flag = ""
     for token in tokens[1:]:
-        if token in groups and not group and verb != "drain":
+        if token in groups and not group and takes_group:
             group = token
         elif token in places and not place:
             place = token
         elif token in ("wait", "pinned", "unpinned", "whole", "off") and not flag:
             flag = token
         elif token not in ("at", "to"):
-            raise WorldFileError(f"world {world}: unknown argument {token!r} in {text!r}")
-    if (verb not in (*VERBS_WITHOUT_GROUP, "drain")) != bool(group) or (
-        verb == "drain" and not place
-    ):
-        raise WorldFileError(f"world {world}: {text!r} is missing an argument")
+            raise WorldFileError(f"{where}: unknown argument {token!r} in {text!r}; {usage}")
+    if (takes_group and not group) or (verb == "drain" and not place):
+        raise WorldFileError(f"{where}: {text!r} is missing an argument; {usage}")
     return Instruction(verb, group, place, flag, is_async, is_call)

@@ -61,7 +61,8 @@ class StepCache:
         self.participants = participants = Participants(file)
         places = [*participants.nodes, *participants.stores]
         self.scripts = [
-            parse_script(file.name, lines, participants.groups, places) for _, lines in file.clients
+            parse_script(file.name, lines, participants.groups, places, f"client {name}")
+            for name, lines in file.clients
         ]
         self.sessions: list[SessionId] = []
         self.directories: Pool[DirectoryModel] = Pool(DIRECTORY_BITS)

@@ -45,8 +45,8 @@ from pinfold.verify.checker.participants import (
 )
 from pinfold.verify.checker.pool import cached_method
 from pinfold.verify.checker.scheduling import OrderedSchedule
-from pinfold.verify.checker.scripted_client import ClientModel, LineResult, parse_script
-from pinfold.verify.checker.step_cache import Label, StepCache
+from pinfold.verify.checker.scripted_client import SETUP, ClientModel, LineResult, parse_script
+from pinfold.verify.checker.step_cache import Description, Label, StepCache
 from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.checker.successors import DEPOSED, DIR, NODES, STORE, SuccessorGenerator
 from pinfold.verify.checker.successors import State as State
@@ -74,6 +74,8 @@ class World:
         self.fixed = generator.fixed
         self.packed = PackedWorld(self)
         self._dead_setup_lines: list[str] = []
+        self.setup_steps: list[Description] = []
+        """The steps that `initial` has begun, which explain a violation during the setup."""
 
     @property
     def trying(self) -> Label:
@@ -100,7 +102,8 @@ class World:
     def initial(self) -> State:
         """Return the state after the setup, with nodes registered and sessions open."""
         step_cache = self.step_cache
-        cluster = _SetupRun(self.participants)
+        self.setup_steps = []
+        cluster = _SetupRun(self.participants, self.setup_steps.append)
         step_cache.sessions = _set_up_cluster(self.participants, cluster)
         self._dead_setup_lines = cluster.dead_lines
         parts = [
@@ -272,14 +275,17 @@ class PackedWorld:
 
 
 SETUP_STEPS_MAX = 10_000
-SETUP = "setup"
 
 
 class _SetupRun:
     """A sequential, fault-free run that brings a world to its initial state."""
 
-    def __init__(self, participants: Participants) -> None:
+    def __init__(
+        self, participants: Participants, record_step: Callable[[Description], None]
+    ) -> None:
         self.participants = participants
+        self.record_step = record_step
+        record_step(("start", "directory"))
         self.directory = directory_model.restart_directory(
             participants, directory_model.NO_DIRECTORY
         ).model
@@ -301,6 +307,10 @@ class _SetupRun:
             directory_model.step_directory(self.participants, self.directory, event)
         ):
             self.enqueue_outputs(ready)
+
+    def tick_directory(self) -> None:
+        self.record_step(("tick", "directory"))
+        self.step_directory(Tick())
 
     def commit_directory_step(self, step: directory_model.DirectoryResult) -> list[Ready]:
         """Apply a directory step, commit its pending writes, and return the outputs to send."""
@@ -332,16 +342,17 @@ class _SetupRun:
             if busy_node is None:
                 return
             actions = node_model.iter_node_actions(self.participants, busy_node, self.store)
-            self.apply_node_step(
-                next(
-                    action
-                    for action in actions
-                    if action.label[0] == "work" and action.trigger == node_model.ANY_TIME
-                ).execute()
+            work = next(
+                action
+                for action in actions
+                if action.label[0] == "work" and action.trigger == node_model.ANY_TIME
             )
+            self.record_step(work.label)
+            self.apply_node_step(work.execute())
 
     def _deliver_message(self, message_id: int) -> None:
         message = self.participants.messages.items[message_id]
+        self.record_step(("deliver", message_id))
         if message.kind == TO_DIRECTORY:
             self.step_directory(message.body)
         elif message.kind == TO_CLIENT:
@@ -356,24 +367,27 @@ class _SetupRun:
 
 def _set_up_cluster(participants: Participants, setup: _SetupRun) -> list[SessionId]:
     """Start the cluster, run the setup script and open each client's session."""
-    for index in range(len(participants.nodes)):
+    for index, name in enumerate(participants.nodes):
+        setup.record_step(("start", name))
         setup.apply_node_step(node_model.start_node(participants, setup.nodes[index], setup.store))
     setup.run()
     if participants.file.setup:
         _run_setup_script(participants, setup)
     if participants.file.restored:
+        setup.record_step(("restore", "directory"))
         setup.directory = directory_model.restart_directory(
             participants, setup.directory, Restart("blank", restore=True)
         ).model
     sessions = [_open_session(participants, setup, name) for name in participants.clients]
-    setup.step_directory(Tick())
+    setup.tick_directory()
     setup.run()
-    setup.step_directory(Tick())
+    setup.tick_directory()
     participants.backup = setup.directory.tables, setup.directory.reference
     return sessions
 
 
 def _open_session(participants: Participants, setup: _SetupRun, name: str) -> SessionId:
+    setup.record_step((name, "opens its session"))
     config = real_client.make_client_config(participants, name)
     event = OpenSession(config.client, f"token-{name}", config.session_name, join=True)
     event = participants.expressions.override("message", event, target=DIRECTORY)
@@ -396,6 +410,7 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
         (*participants.file.setup, "close"),
         participants.groups,
         [*participants.nodes, *participants.stores],
+        SETUP,
     )
     clients = participants.clients
     participants.clients = [*clients, SETUP]
@@ -407,6 +422,7 @@ def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
             for each in scripted_client.iter_client_actions(participants, script, model)
             if each.trigger == node_model.ANY_TIME
         )
+        setup.record_step(action.label)
         model = action.model
         results.update(action.results)
         setup.queue += [participants.intern_message(*send) for send in action.send]
@@ -433,6 +449,7 @@ def _expire_grace_period(participants: Participants, setup: _SetupRun) -> bool:
     """
     for action in directory_model.iter_directory_actions(participants, setup.directory):
         if action.label[:2] == ("due", "grace over"):
+            setup.record_step(action.label)
             for ready in setup.commit_directory_step(action.execute()):
                 setup.enqueue_outputs(ready)
             return True

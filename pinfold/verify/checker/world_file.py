@@ -10,7 +10,7 @@
     s1 = 2
     [groups.g]
     blocks = 1
-    [clients]                         # one session and script each; see `scripted_client.py`
+    [clients]                         # one session and script each; see `verbs.py`
     a = ["create g at n1", "write g", "unpin g", "die"]
     [faults]                          # budgets; a fault that is not listed never occurs
     drop = 1
@@ -20,27 +20,14 @@ See specs/explorer.md.
 
 The search stops at `states_max` states, even if it is incomplete. A file sets this only if its
 world needs more than the default.
-
-The faults are:
-
-- `drop`, `duplicate`: a message is lost or duplicated.
-- `crash_node`, `crash_client`, `crash_directory`: a process crashes at any point. A directory can
-  also crash between a commit and its outputs, or with the commit's outcome unknown.
-- `expire`: a live client's session expires.
-- `lapse`: a live node's lease expires.
-- `early`: a deadline or retry timer fires while something is still in flight.
-- `beat`: a node sends a heartbeat or inventory at an arbitrary moment. Those needed for repair use
-  no budget, and are sent when nothing else is in flight.
-- `fail`: storage I/O fails.
-- `rot`: storage I/O reads or writes corrupt data.
-- `depose`: a new directory takes over while the old one keeps sending.
-- `scrub`: a node starts to verify its files.
 """
 
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
+from importlib import import_module
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
@@ -57,21 +44,28 @@ from pinfold.verify.checker.generated_worlds import (
 )
 from pinfold.verify.input_files import read_input
 
-FAULTS: Final = (
-    "drop",
-    "duplicate",
-    "crash_node",
-    "crash_directory",
-    "crash_client",
-    "expire",
-    "lapse",
-    "early",
-    "beat",
-    "fail",
-    "rot",
-    "depose",
-    "scrub",
-)
+FAULT_MEANINGS: Final = {
+    "drop": "A message is lost",
+    "duplicate": "A message is duplicated",
+    "crash_node": "A node crashes",
+    "crash_directory": (
+        "The directory crashes, even between a commit and its outputs, or with the commit's "
+        "outcome unknown"
+    ),
+    "crash_client": "A client crashes",
+    "expire": "A live client's session expires",
+    "lapse": "A live node's lease expires",
+    "early": "A deadline or retry timer fires while something is still in flight",
+    "beat": (
+        "A node sends a heartbeat or inventory at an arbitrary moment. Those needed for repair use "
+        "no budget, and are sent when nothing else is in flight"
+    ),
+    "fail": "Storage I/O fails",
+    "rot": "Storage I/O reads or writes corrupt data",
+    "depose": "A new directory takes over while the old one keeps sending",
+    "scrub": "A node starts to verify its files",
+}
+FAULTS: Final = tuple(FAULT_MEANINGS)
 
 TIERS: Final = {"hbm": Tier.HBM, "dram": Tier.DRAM, "ssd": Tier.SSD}
 BLOCK_BYTES: Final = 16
@@ -172,9 +166,31 @@ class WorldFile:
         return dict(self.faults).get(fault, 0)
 
 
-_TOP_LEVEL_KEYS: Final = set(fields_dict(WorldFile)) - {"name", "shipped", "is_bundled"}
+_TOP_LEVEL_KEYS: Final = sorted(set(fields_dict(WorldFile)) - {"name", "shipped", "is_bundled"})
+_REQUIRED: Final = {
+    "about": '`about = "Its purpose."` as the first line',
+    "nodes": "`[nodes.n1]` with `dram = 1`",
+    "groups": "`[groups.g]`",
+}
 _SCOPES: Final = ("directory", "node", "quiescent")
 _OVERRIDABLE: Final = ("directory", "message", "io", "found", "key", "constants")
+
+
+def format_choices(written: str, choices: Sequence[str]) -> str:
+    """Return the end of an error message: the closest choice, if any, and then all of them."""
+    guess = "".join(f"did you mean {each!r}? " for each in get_close_matches(written, choices, 1))
+    return f"{guess}{'Choose' if guess else 'choose'} from {', '.join(choices)}"
+
+
+def check_keys(world: str, place: str, keys: Iterable[str], choices: Sequence[str]) -> None:
+    """Raise `WorldFileError` if a table has a key that is not among `choices`."""
+    unknown = [key for key in keys if key not in choices]
+    if not unknown:
+        return
+    advice = format_choices(unknown[0], choices)
+    if unknown[0] in _TOP_LEVEL_KEYS:  # TOML assigns a key to the last table above it
+        advice += f", or move `{unknown[0]}` above the first table"
+    raise WorldFileError(f"world {world}: {place} has unknown keys: {', '.join(unknown)}; {advice}")
 
 
 def parse_world(name: str, text: str) -> WorldFile:
@@ -192,16 +208,14 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
     named = [
         each for key in ("nodes", "groups", "clients") for each in _read_table(name, data, key)
     ]
-    unknown = [
-        *sorted(set(data) - _TOP_LEVEL_KEYS),
-        *sorted(set(faults) - set(FAULTS)),
-        *sorted(set(overrides) - {*_OVERRIDABLE, *named}),
-        *sorted(set(properties) - set(_SCOPES)),
-    ]
-    if unknown:
-        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown)}")
-    if not data.get("about") or not data.get("nodes") or not data.get("groups"):
-        raise WorldFileError(f"world {name}: it needs `about`, nodes and groups")
+    check_keys(name, "the top level", data, _TOP_LEVEL_KEYS)
+    check_keys(name, "[faults]", faults, FAULTS)
+    check_keys(name, "[overrides]", overrides, [*_OVERRIDABLE, *named])
+    check_keys(name, "[properties]", properties, _SCOPES)
+    for key, example in _REQUIRED.items():
+        if not data.get(key):
+            raise WorldFileError(f"world {name}: `{key}` is missing; add, for example, {example}")
+    _check_constants(name, _read_table(f"{name}: [overrides]", overrides, "constants"))
     tier = data.get("tier", "fast")
     if tier not in ("fast", "deep"):
         raise WorldFileError(f"world {name}: tier must be fast or deep, not {tier!r}")
@@ -211,7 +225,7 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
             _parse_group(
                 name,
                 group,
-                _read_table(name, data["groups"], group),
+                _read_table(f"{name}: [groups]", data["groups"], group),
                 [each.name for each in groups],
             )
         )
@@ -221,19 +235,19 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
         kills=_read_strings(name, data, "kills"),
         setup=_read_strings(name, data, "setup"),
         nodes=tuple(
-            _parse_node(name, node, _read_table(name, data["nodes"], node))
+            _parse_node(name, node, _read_table(f"{name}: [nodes]", data["nodes"], node))
             for node in _read_table(name, data, "nodes")
         ),
         stores=tuple(
-            (store, _read_int(name, data["stores"], store, 1))
+            (store, _read_int(f"{name}: [stores]", data["stores"], store, 1))
             for store in _read_table(name, data, "stores")
         ),
         groups=tuple(groups),
         clients=tuple(
-            (client, _read_strings(name, data["clients"], client))
+            (client, _read_strings(f"{name}: [clients]", data["clients"], client))
             for client in _read_table(name, data, "clients")
         ),
-        faults=tuple((fault, _read_int(name, faults, fault, 0)) for fault in FAULTS),
+        faults=tuple((fault, _read_int(f"{name}: [faults]", faults, fault, 0)) for fault in FAULTS),
         pipelined=_read_bool(name, data, "pipelined", False),
         repair=_read_bool(name, data, "repair", True),
         spill=_read_bool(name, data, "spill", False),
@@ -252,63 +266,92 @@ def _build_world(name: str, data: dict[str, Any]) -> WorldFile:
         fault_first=_read_bool(name, data, "fault_first", False),
         protocol_checks=_read_bool(name, data, "protocol_checks", True),
         overrides=overrides,
-        properties={scope: _read_strings(name, properties, scope) for scope in properties},
+        properties={scope: _read_properties(name, properties, scope) for scope in properties},
     )
 
 
-def _read_table(world: str, data: dict[str, Any], key: str) -> dict[str, Any]:
+def _read_table(where: str, data: dict[str, Any], key: str) -> dict[str, Any]:
     value = data.get(key, {})
     if not isinstance(value, dict):
-        raise WorldFileError(f"world {world}: {key} must be a table, not {value!r}")
+        raise WorldFileError(f"world {where}: {key} must be a table, not {value!r}")
     return value
 
 
-def _read_int(world: str, data: dict[str, Any], key: str, minimum: int, default: int = 0) -> int:
+def _read_int(where: str, data: dict[str, Any], key: str, minimum: int, default: int = 0) -> int:
     value = data.get(key, default)
     if type(value) is not int or value < minimum:
         raise WorldFileError(
-            f"world {world}: {key} must be a whole number, {minimum} or more, not {value!r}"
+            f"world {where}: {key} must be a whole number, {minimum} or more, not {value!r}"
         )
     return value
 
 
-def _read_bool(world: str, data: dict[str, Any], key: str, default: bool) -> bool:
+def _read_bool(where: str, data: dict[str, Any], key: str, default: bool) -> bool:
     value = data.get(key, default)
     if not isinstance(value, bool):
-        raise WorldFileError(f"world {world}: {key} must be true or false, not {value!r}")
+        raise WorldFileError(f"world {where}: {key} must be true or false, not {value!r}")
     return value
 
 
-def _read_strings(world: str, data: dict[str, Any], key: str) -> tuple[str, ...]:
+def _read_strings(where: str, data: dict[str, Any], key: str) -> tuple[str, ...]:
     value = data.get(key, [])
     if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
-        raise WorldFileError(f"world {world}: {key} must be a list of strings, not {value!r}")
+        raise WorldFileError(f"world {where}: {key} must be a list of strings, not {value!r}")
     return tuple(value)
 
 
+def _read_properties(world: str, table: dict[str, Any], scope: str) -> tuple[str, ...]:
+    lines = _read_strings(f"{world}: [properties]", table, scope)
+    for number, line in enumerate(lines, 1):
+        if not line.partition(": ")[2].strip():
+            raise WorldFileError(
+                f"world {world}: {scope} property {number}: write `ID: EXPRESSION`, with an ID of "
+                f"your choice, not {line!r}"
+            )
+    return lines
+
+
+def _check_constants(world: str, constants: dict[str, Any]) -> None:
+    for name in constants:
+        path, _, constant = name.rpartition(".")
+        try:
+            module = import_module(f"pinfold.core.{path}")
+        except ImportError:
+            raise WorldFileError(
+                f"world {world}: [overrides.constants]: {name!r} names no module of pinfold.core; "
+                'write a quoted path, such as "split_tables.SPLIT_SIZE"'
+            ) from None
+        if not hasattr(module, constant):
+            known = [f"{path}.{each}" for each in vars(module) if each.isupper()]
+            check_keys(world, "[overrides.constants]", [name], known)
+
+
 def _parse_node(world: str, name: str, table: dict[str, Any]) -> NodeDeclaration:
-    unknown = sorted(set(table) - set(TIERS) - {"high_percent", "low_percent"})
-    tiers = tuple((TIERS[key], _read_int(world, table, key, 1)) for key in table if key in TIERS)
-    if not tiers or unknown:
+    watermarks = ("high_percent", "low_percent")
+    check_keys(world, f"node {name}", table, [*TIERS, *watermarks])
+    where = f"{world}: node {name}"
+    tiers = tuple((TIERS[key], _read_int(where, table, key, 1)) for key in table if key in TIERS)
+    if not tiers:
         raise WorldFileError(
-            f"world {world}: node {name} needs a tier; unknown keys: {', '.join(unknown) or 'none'}"
+            f"world {where} needs a tier and its slots, as in `dram = 1`; "
+            f"choose from {', '.join(TIERS)}"
         )
-    high, low = (_read_int(world, table, key, 1, 100) for key in ("high_percent", "low_percent"))
+    high, low = (_read_int(where, table, key, 1, 100) for key in watermarks)
     return NodeDeclaration(name, tiers, high, low)
 
 
 def _parse_group(
     world: str, name: str, table: dict[str, Any], earlier_groups: list[str]
 ) -> GroupDeclaration:
-    unknown = sorted(set(table) - {"blocks", "parent"})
+    check_keys(world, f"group {name}", table, ["blocks", "parent"])
+    where = f"{world}: group {name}"
     parent = table.get("parent", "")
-    if unknown:
-        raise WorldFileError(f"world {world}: group {name} has unknown keys: {', '.join(unknown)}")
     if parent and parent not in earlier_groups:
         raise WorldFileError(
-            f"world {world}: group {name} must be declared after its parent {parent!r}"
+            f"world {where} must be declared after its parent {parent!r}; "
+            f"the groups before it are: {', '.join(earlier_groups) or 'none'}"
         )
-    return GroupDeclaration(name, _read_int(world, table, "blocks", 1, 1), parent)
+    return GroupDeclaration(name, _read_int(where, table, "blocks", 1, 1), parent)
 
 
 def worlds_folder() -> Path:
