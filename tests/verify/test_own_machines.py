@@ -24,6 +24,7 @@ from pinfold.cli import main
 from pinfold.core.directory.records.table import TRANSITIONS
 from pinfold.core.ids import State
 from pinfold.verify.checker.world_file import worlds_folder
+from pinfold.verify.course import lessons
 from pinfold.verify.course.lessons import LESSONS, package_folder
 from pinfold.verify.lifecycle import build_lifecycle_machine
 
@@ -79,6 +80,28 @@ def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
     assert capsys.readouterr().out.startswith(read_blocks("8_lock.md", "text")[0])
     (folder / "lock.py").write_text(fenced)
     assert main(["check", "lock.py:machine"]) == 0
+
+
+@pytest.mark.parametrize(
+    ("condition", "verdict"),
+    [
+        ("True", "SAFETY: no_stale_write"),
+        ("False", "SAFETY: current_holder_can_write"),
+        ("not self.written", "SAFETY: current_holder_can_write"),
+        ("client == 'a'", "SAFETY: current_holder_can_write"),
+        ("self.tokens[client] == self.issued", "FINE"),
+    ],
+)
+def test_lesson_8_has_one_verdict(folder, capsys, monkeypatch, condition, verdict):
+    repair = f"return client in self.tokens and {condition}\n"
+    source = read_blocks("8_lock.md", "python")[0].replace(LESSONS[8].wrong, repair)
+    playground = runpy.run_path(str(PAGES / "play" / "play.py"))
+    assert verdict in playground["check_source"](source)  # which writes lock.py
+    main(["check", "lock.py:machine"])
+    assert verdict in capsys.readouterr().out
+    monkeypatch.setattr(lessons, "LOCK", "lock.py:machine")
+    result = lessons.model_check_lesson_world(lessons.LOCK)
+    assert verdict in f"{result.outcome}: {result.what}"
 
 
 def test_lesson_8_finds_its_deadlock_and_its_lost_goal(folder, capsys):

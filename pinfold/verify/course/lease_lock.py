@@ -6,6 +6,8 @@ from transitions import Machine
 
 
 class Lock:
+    state: str  # set by `Machine`
+
     def __init__(self) -> None:
         self.issued = 0  # the number of the latest lease
         self.tokens: dict[str, int] = {}  # the lease that each client believes it holds
@@ -37,4 +39,9 @@ def no_stale_write(lock: Lock) -> bool:
     return lock.written == sorted(lock.written)
 
 
-invariants = [no_stale_write]
+def current_holder_can_write(lock: Lock) -> bool:
+    holders = [client for client, token in lock.tokens.items() if token == lock.issued]
+    return lock.state != "held" or all(map(lock.can_write, holders))
+
+
+invariants = [no_stale_write, current_holder_can_write]

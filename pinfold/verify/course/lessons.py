@@ -18,7 +18,7 @@ from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Final
 
 from attrs import define, field
 
@@ -333,7 +333,7 @@ def detect_whether_lesson_code_is_edited(lesson: Lesson) -> tuple[str, int]:
 def model_check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     if name == LOCK:
-        return _run_machine_check(name, "lock", _check_lock)
+        return _run_machine_check(name, "lock", partial(check_module, LOCK))
     if name == BATCHED_SHELF:
         return _run_machine_check(name, SHELF, _check_batches)
     world: Explorable
@@ -365,21 +365,6 @@ def model_check_lesson_world(name: str) -> LessonResult:
     )
 
 
-def current_holder_can_write(lock: Any) -> bool:
-    """Refusing writes is always safe, so a repair must also accept those of a valid lease."""
-    holders = [client for client, token in lock.tokens.items() if token == lock.issued]
-    return lock.state != "held" or all(map(lock.can_write, holders))
-
-
-def _check_lock() -> MachineResult:
-    found = check_module(LOCK)
-    if not found or found.unfired:
-        return found
-    from pinfold.verify.course import lease_lock  # `check_module` explains a failed import
-
-    return check_machine(lease_lock.machine, invariants=[current_holder_can_write])
-
-
 def _check_batches() -> MachineResult:
     return check_machine(batched_shelf.initial, batched_shelf.successors, batched_shelf.invariants)
 
@@ -387,16 +372,12 @@ def _check_batches() -> MachineResult:
 def _run_machine_check(world: str, server: str, check: Callable[[], MachineResult]) -> LessonResult:
     started = perf_counter()
     found = check()
-    outcome = found.outcome
     what = found.what
-    if found.unfired:  # a storage that refuses a client's writes is safe, but useless
-        outcome = CheckOutcome.LIVENESS.name
-        what = f"these steps are never possible: {', '.join(found.unfired)}"
     invariant = what.partition(":")[0] if found.steps else ""
     diagram = format_steps_as_sequence(found.steps, CLIENTS, server, what) if found.steps else []
     seconds = round(perf_counter() - started, 3)
     return LessonResult(
-        world, outcome, invariant, what, found.steps, found.states, seconds, diagram
+        world, found.outcome, invariant, what, found.steps, found.states, seconds, diagram
     )
 
 
