@@ -24,6 +24,7 @@ VLLM_SAMPLE = [
     "test_vllm_settings.py",
 ]
 VLLM = [
+    "test_request_logs.py",
     "test_vllm.py",
     "test_vllm_busy_device.py",
     "test_vllm_fences.py",

@@ -228,3 +228,24 @@ def test_plan_is_near_dynamos_recorded_hit_rate(traces, query):
     if not recording.exists():
         pytest.skip(f"{recording} is absent")
     assert query("plan", recording)["unbounded_hit_rate"] == pytest.approx(0.76, abs=0.06)
+
+
+SHORTENED = f"{TEXT[:1024]}...{TEXT[-1024:]}"
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        {"text": SHORTENED},
+        {"text": ["whole", SHORTENED]},
+        {"input_ids": [1] * 1024 + ["..."] + [2] * 1024},
+        {"messages": [{"role": "user", "content": [{"type": "text", "text": SHORTENED}]}]},
+    ],
+)
+def test_prompt_that_sglang_shortened_is_refused(save, capsys, record):
+    assert run(["plan", str(save(record))]) == 2
+    assert "--log-requests-level 3" in capsys.readouterr().err
+
+
+def test_prompt_with_an_ellipsis_of_its_own_is_read(save):
+    assert run(["plan", str(save({"text": f"{SHORTENED} "}, {"text": "..."}))]) == 0

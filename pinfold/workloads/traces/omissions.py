@@ -1,4 +1,4 @@
-"""Refuses a prompt that a gateway has truncated, masked or left out, and names the cause."""
+"""Refuses a prompt that a logger has truncated, masked or left out, and names the cause."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from pinfold.workloads.traces.gateways import Gateway
 
 TEMPLATE_TOKENS_MAX: Final = 256
 """The tokens that a chat template may add to a prompt."""
+SGLANG_KEPT: Final = 1_024
+"""The characters or tokens that SGLang's default log level keeps at each end of a long value."""
 
 _RENDERED_FIELDS: Final = ("messages", "prompt", "system", "tools", "documents")
 _LEFT_OUT: Final = {
@@ -79,6 +81,11 @@ _LANGFUSE_TEXTS: Final = {
 def check_prompt_is_whole(row: Row, gateway: Gateway | None, stated_tokens: int) -> None:
     """Raise `BadRecord` if a row shows that it lacks some of the text that the model got."""
     rendered = [row[name] for name in _RENDERED_FIELDS if name in row]
+    if _is_shortened_by_sglang([*rendered, row.get("prompt_token_ids")]):
+        raise BadRecord(
+            f"SGLang shortened the prompt to {2 * SGLANG_KEPT:,} characters or tokens: "
+            "log with --log-requests-level 3"
+        )
     for text in dict.fromkeys(_list_strings(rendered)):
         _refuse_markers(text, _MARKERS)
     if gateway is None:
@@ -97,6 +104,18 @@ def check_prompt_is_whole(row: Row, gateway: Gateway | None, stated_tokens: int)
             f"{gateway.value} states {stated_tokens:,} prompt tokens, but has only {size:,} bytes: "
             "text was truncated or masked, or instructions, earlier turns or images were left out"
         )
+
+
+def _is_shortened_by_sglang(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_is_shortened_by_sglang, value.values()))
+    if not isinstance(value, str | list):
+        return False
+    if value[SGLANG_KEPT:-SGLANG_KEPT] in ("...", ["..."]):
+        return True
+    return isinstance(value, list) and any(
+        _is_shortened_by_sglang(item) for item in value if type(item) is not int
+    )
 
 
 def _refuse_markers(text: str, markers: dict[str, str]) -> None:
