@@ -106,10 +106,12 @@ async def main(host):
         await cache.wait_for_nodes("w1", "w2")
         chain = chain_keys(range(256), ("model", "r1"), Layout("float32", (1 << 18,)), blocks=2)
         chunks = numpy.random.default_rng(0).random((len(chain), 2, 1 << 18), numpy.float32)
-        await cache.store_chain(chain, chunks, node="w1")
+        stored = await cache.store_chain(chain, chunks, node="w1")
+        assert not any(isinstance(each, CallFailed) for each in stored), stored
         print(f"stored {await cache.find_prefix(chain)} chunks of 2 MiB on w1")
 
-        await cache.bring_chain(chain[:3], "w2", move=True)
+        moved = await cache.bring_chain(chain[:3], "w2", move=True)
+        assert not any(isinstance(each, CallFailed) for each in moved), moved
         pinned = await cache.pin_cache(chain[0])
         print("moved 3 chunks to w2, and pinned the first")
 

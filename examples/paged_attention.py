@@ -115,8 +115,8 @@ def disturb(cache, key, should_move):
     cache.put_cache(key, list(torch.full((LAYERS, *PAGE), torch.nan)), node="w1")
     with suppress(CallFailed):  # it may already be on w2, or evicted
         if should_move:
-            cache.await_settled(key, cache.move_cache(key, "w2").move)
-            return cache.get_cache(key).route.node == "w2"
+            awaited = cache.await_settled(key, cache.move_cache(key, "w2").move)
+            return awaited.outcome == "settled" and cache.get_cache(key).route.node == "w2"
     return False
 
 

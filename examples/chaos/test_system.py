@@ -53,7 +53,8 @@ def cache(chaos_cluster, ports):
     transport = system.Transport(client, ports["client"], peers["client"])
     with closing(transport), ServingThread(client, transport.send), client:
         client.wait_for_nodes("w1", "w2")
-        client.store_chain(CHAIN, CHUNKS, run=32, node="w1")
+        stored = client.store_chain(CHAIN, CHUNKS, run=32, node="w1")
+        assert not any(isinstance(each, CallFailed) for each in stored), stored
         yield client
 
 

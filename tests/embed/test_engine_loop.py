@@ -89,7 +89,7 @@ def is_node_back(host):
 
 
 @pytest.mark.parametrize("victims", [["w1"], ["directory"], ["w1", "directory"]], ids="+".join)
-def test_engine_decodes_while_servers_are_dead(victims):
+def test_engine_decodes_while_servers_are_dead(victims, caplog):
     guide = {}
     exec(read_guide_programs()["engine_loop.py"], guide)  # noqa: S102  # trusted
     guide["THREADS"] = 2
@@ -117,6 +117,7 @@ def test_engine_decodes_while_servers_are_dead(victims):
 
         finish(engine, storing, loading, skipping, skip_s=0.5)
         assert loading.cached_pages == 0
+        assert "pages were not stored" in caplog.text
         for name in victims:
             host.start(name)
         wait_until(lambda: is_node_back(host), "the node registers", 120)

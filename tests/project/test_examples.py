@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import subprocess
@@ -12,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from pinfold import CallFailed, LocalCache
+from pinfold import CallFailed, Connection, LocalCache
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.ids import SLOT_BYTES, Key, Layout, Peer
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
@@ -65,6 +66,28 @@ def test_second_put_fails_as_the_client_guide_says(case, block):
             cache.put_cache(key, [block])
         assert failed.value.refusal.reason == reason
         assert bytes(cache.get_cache(key).data[0]) == b"first"
+
+
+def test_no_example_discards_a_result_that_can_be_a_failure():
+    risky = {"batch", "load_prefix", "pin_prefix"}
+    for name, member in vars(Connection).items():
+        returned = getattr(member, "__annotations__", {}).get("return", "")
+        if re.search("CallFailed|Awaited|Future", returned):
+            risky.add(name)
+    assert {"store_chain", "bring_chain", "await_settled"} <= risky
+    programs = [(file, file.read_text()) for file in ROOT.glob("examples/**/*.py")]
+    for page in [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("specs/*.md")]:
+        if not {"reference", "node_modules"} & set(page.parts):
+            blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
+            programs += [(page, each) for each in blocks if any(name in each for name in risky)]
+    discarded = [
+        (file.name, ast.unparse(node))
+        for file, program in programs
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.Expr)
+        and re.match(rf"(await )?[\w.]+\.({'|'.join(risky)})\(", ast.unparse(node))
+    ]
+    assert discarded == []
 
 
 def test_site_commands_of_the_capacity_guide_run(tmp_path):
