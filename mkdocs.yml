@@ -26,6 +26,7 @@ nav:
       - docs/engines/identity.md
       - docs/client.md
       - docs/embedding.md
+      - docs/core.md
       - docs/backends.md
       - docs/chaos.md
       - docs/operations/deployment.md
@@ -44,6 +45,8 @@ nav:
       - docs/reference/limits.md
       - docs/reference/testing.md
       - docs/reference/core.md
+      - docs/reference/messages.md
+      - docs/reference/worlds.md
   - Learn:
       - docs/learn/README.md
       - docs/tour.md

@@ -36,6 +36,8 @@ from pinfold.settings.docstrings import read_field_docstrings
 from pinfold.settings.sources import format_setting
 from pinfold.settings.units import format_duration, format_size
 from pinfold.transport.base import Limits
+from pinfold.verify.checker.verbs import CALLS, VERBS, Verb
+from pinfold.verify.checker.world_file import FAULT_MEANINGS
 from pinfold.verify.course import diagrams
 
 FOLDER = Path(__file__).resolve().parent / "reference"
@@ -287,9 +289,12 @@ def generate_testing_page() -> Blocks:
 
 
 def generate_core_page() -> Blocks:
-    """Yield core.md, the reference of the state machines and their messages."""
+    """Yield core.md, the reference of the endpoints, the state machines and their hosts."""
     yield "# Core API"
-    yield "The endpoints, the state machines and their messages, for [embedding](../embedding.md)."
+    yield (
+        "The [endpoints](../embedding.md), the [state machines](../core.md), and the parts that "
+        "run them. The [message types](messages.md) have their own page."
+    )
     yield "Cited sections are in the [protocol specification](../../specs/protocol.md)."
     machines = (
         "driver",
@@ -301,7 +306,27 @@ def generate_core_page() -> Blocks:
         "client.Client",
         "client.calls",
         "audit",
+        "directory.state.records.Group",
+        "directory.state.records.Copy",
+        "directory.state.records.Hold",
     )
+    yield from format_api_directives(
+        "embed",
+        "embedded\n    options:\n      inherited_members: true",
+        "transport.inproc.Faults",
+        "transport.inproc.InprocWire",
+        *(f"core.{name}" for name in machines),
+        "backends.metadata.memory.MemoryStore",
+        "backends.tiers.executor.InlineExecutor",
+        "backends.tiers.memory_tier.MemoryTier",
+    )
+
+
+def generate_messages_page() -> Blocks:
+    """Yield messages.md, the reference of what the state machines take and return."""
+    yield "# Message types"
+    yield "The IDs, messages, events, effects and errors of the [state machines](core.md)."
+    yield "Cited sections are in the [protocol specification](../../specs/protocol.md)."
     vocabulary = (
         "ids",
         "commands",
@@ -313,9 +338,41 @@ def generate_core_page() -> Blocks:
         "effects",
         "errors",
     )
-    yield from format_api_directives(
-        "embed", "embedded", *(f"core.{name}" for name in machines + vocabulary)
+    yield from format_api_directives(*(f"core.{name}" for name in vocabulary))
+
+
+def format_verbs_table(verbs: dict[str, Verb], prefix: str = "") -> str:
+    rows = [
+        (format_code(f"{prefix}{name} {verb.arguments}".strip()), verb.meaning, verb.needs)
+        for name, verb in verbs.items()
+    ]
+    return format_table(("Instruction", "Effect", "Skipped without"), rows)
+
+
+def generate_worlds_page() -> Blocks:
+    """Yield worlds.md, the reference of the verbs and faults in world files."""
+    yield "# World files"
+    yield (
+        "The guide has [a whole world](../core.md#a-first-world). Besides `dram`, a node can have "
+        "`hbm`, and an `ssd` that survives its crash. A group can name an earlier one as its "
+        "`parent`. `[stores]` gives the slots of each shared store, as in `s1 = 2`."
     )
+    yield "## Script verbs"
+    yield (
+        "`|` separates alternatives in a line, and the checker tries each. With `async` before a "
+        "command to the directory, the client continues without waiting for the response."
+    )
+    yield format_verbs_table(VERBS)
+    yield "## Calls"
+    yield (
+        "These lines, and [`call EXPRESSION`](../../specs/explorer.md#expressions), run the real "
+        "client with its retries. They cannot be in the setup, or share a script with other verbs."
+    )
+    yield format_verbs_table(CALLS, "call ")
+    yield "## Faults"
+    yield "`[faults]` gives the most times that each occurs in one execution. The default is 0."
+    rows = [(format_code(name), meaning) for name, meaning in FAULT_MEANINGS.items()]
+    yield format_table(("Fault", "Effect"), rows)
 
 
 def list_option_rows(context: click.Context) -> list[tuple[str, str]]:
@@ -584,6 +641,8 @@ PAGES: dict[str, Callable[[], Blocks]] = {
     "limits.md": generate_limits_page,
     "testing.md": generate_testing_page,
     "core.md": generate_core_page,
+    "messages.md": generate_messages_page,
+    "worlds.md": generate_worlds_page,
 }
 
 

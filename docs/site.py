@@ -16,6 +16,7 @@ UNSEARCHED = (
     "specs/mutants.md",
     "specs/invariants.md",
     "docs/reference/core.md",
+    "docs/reference/messages.md",
 )
 """Pages left out of the search index: their lists of identifiers would outrank the manual."""
 
