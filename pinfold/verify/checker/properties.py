@@ -152,7 +152,8 @@ def _check_move_survives_timeout(before: DirectoryState, after: DirectoryState) 
 def check_pending_copies_have_live_owner(state: DirectoryState) -> None:
     """Check that each writer has a session, and each INCOMING or FREEING copy has a live node.
 
-    See Writes and "Node leases and rejoining" in protocol.md.
+    A node counts as live until the pass after its lease's expiry has ended. See Writes and "Node
+    leases and rejoining" in protocol.md.
     """
     for group in state.groups.values():
         _require(
@@ -164,7 +165,7 @@ def check_pending_copies_have_live_owner(state: DirectoryState) -> None:
         for copy in copies:
             if not copy.store and copy.role in (Role.INCOMING, Role.FREEING):
                 _require(
-                    state.nodes[copy.node].alive,
+                    state.nodes[copy.node].alive or copy.node in state.membership.expiring_nodes,
                     "MOVE-1",
                     f"{copy.id} is {copy.role.name} at a node whose lease has expired",
                 )
