@@ -196,7 +196,10 @@ class DirectoryState:
     saved_ms: int = soft(0)
     """The directory time that the last commit persisted."""
     ordered: dict[CopyId, int] = soft(dict, Trait.LARGE)
-    """The number of the last order about each copy, in this term and node incarnation (INV-1)."""
+    """The number of the last order about each copy, in this term (INV-1).
+
+    It may be of an earlier incarnation (see `reconcile.predates_incarnation`).
+    """
     hints: dict[CopyId, Tier] = soft(dict, Trait.LARGE)
     """The tier that a copy's node last reported, if it differs from the tier in the record."""
     has_older_standby: bool = soft(False)

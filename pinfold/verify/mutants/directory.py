@@ -34,6 +34,15 @@ def inject_bug_reports_of_any_incarnation(patcher: Patcher) -> None:
     )
 
 
+@declare_mutant(
+    "fencing",
+    "Node leases and rejoining; INV-1",
+    "an inventory is compared with the order numbers of an earlier incarnation",
+)
+def inject_bug_old_order_numbers_count(patcher: Patcher) -> None:
+    patcher.replace_function(reconcile.predates_incarnation, lambda copy, node: False)
+
+
 @declare_mutant("holds", "Holds; HOLD-2", "holds remain after their session ends")
 def inject_bug_holds_outlive_sessions(patcher: Patcher) -> None:
     patcher.replace_function(holds.release_session_holds, lambda ctx, owner, taker=0: 0)

@@ -33,7 +33,7 @@ class Comparison(NamedTuple):
     new: Copy | None
     entry: reports.InventoryEntry | None
     is_conclusive: bool
-    """Whether the node had received the copy's last order when it took the inventory."""
+    """Whether no order about the copy could still take effect when the node took the inventory."""
 
 
 @on_node_message(reports.Inventory)
@@ -78,7 +78,9 @@ def _iter_comparisons(step: Step) -> Iterator[Comparison]:
     entries = {entry.copy: entry for entry in inventory.entries}
     is_this_term = inventory.term == step.before.meta.term
     for copy in list_copies_at(step.before, inventory.node):
-        is_conclusive = is_this_term and inventory.number >= step.before.ordered.get(copy.id, 0)
+        has_last_order = inventory.number >= step.before.ordered.get(copy.id, 0)
+        is_fenced = copy.incarnation < inventory.incarnation and copy.role is not FREEING
+        is_conclusive = is_this_term and (has_last_order or is_fenced)
         yield Comparison(copy, find_copy(step.after, copy.id), entries.get(copy.id), is_conclusive)
 
 
@@ -126,12 +128,16 @@ def check_freeing_ends_or_is_ordered_again(step: Step) -> None:
 
 @on_inventory()
 def check_missing_order_is_repeated(step: Step) -> None:
-    """INV-1: an expected copy that its node does not know is ordered again."""
+    """INV-1: an expected copy that its node does not know is ordered again.
+
+    An order to an earlier incarnation is never repeated.
+    """
     ordered = step.list_ordered_copies(orders.Reserve, orders.Fetch)
     for old, new, entry, _ in _iter_comparisons(step):
         if new and new.role is INCOMING and entry is None:
             if _depends_on_entry_alone(step, old, entry) and find_assignment(step, new):
-                require(new.id in ordered, "INV-1", "{} is not ordered again", new.id)
+                is_due = new.incarnation >= step.event.incarnation
+                require((new.id in ordered) == is_due, "INV-1", "{} leads to {}", new, ordered)
 
 
 @on_inventory()

@@ -155,7 +155,7 @@ def check_registration_gets_its_response(step: Step) -> None:
     expected: list[object]
     if request.cluster != step.before.cluster:
         expected = [_make_other_cluster(step)]
-    elif request.node in step.before.membership.expiring_nodes or (old and old.boot == FORGOTTEN):
+    elif old and _must_wait(step, old):
         expected = []  # the node retries while its old copies are processed
     elif old and _is_name_taken(old, request):
         expected = [_make_name_taken(step, old)]
@@ -165,6 +165,11 @@ def check_registration_gets_its_response(step: Step) -> None:
         expected = [orders.Registered(*_make_header(step), incarnation, step.config.node_lease_ms)]
     told = [send.message for send in step.ready.send if send.target == request.address]
     require(told == expected, "ORDER-1", "{} gets {} instead of {}", request, told, expected)
+
+
+def _must_wait(step: Step, old: Node) -> bool:
+    is_gone = old.stopped or bool(list_differing_fields(old, step.event, ("boot", "address")))
+    return old.boot == FORGOTTEN or (is_gone and old.name in step.before.membership.expiring_nodes)
 
 
 def _is_name_taken(old: Node, request: reports.Register) -> bool:

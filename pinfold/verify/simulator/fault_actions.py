@@ -77,6 +77,8 @@ FOREIGN_MARK: Final = "elsewhere n1"
 SLOW_MS: Final = 600
 """The longest duration of a slow commit or a slow storage operation."""
 
+STALL_POLL_MS: Final = 20
+
 
 def _schedule_recovery(run: Run, duration_index: int, callback: Callable[[], object]) -> None:
     """Schedule `callback` after the fault duration that `length` selects."""
@@ -399,6 +401,29 @@ def pause_node(run: Run, node: int, length: int) -> None:
         _pause_temporarily(run, process, length)
 
 
+def stall_node(run: Run, node: int) -> None:
+    """Pause a node just until its lease ends, so that it returns while its copies become absent."""
+    world = run.world
+    process = select_node_process(run, node)
+    if process is None or process.paused:
+        return
+    name = process.machine.config.name
+    until_ms = world.now + run.scale_ms(FAULT_DURATIONS_MS[-1])
+
+    def resume_once_expired() -> None:
+        directory = world.directory
+        due = directory.state.leases.node_due.get(name) if directory else None
+        if directory is None or due is None or world.now >= until_ms:
+            world.resume(process)
+            return
+        if due - directory.state.meta.clock_ms <= SLOW_MS:
+            slow_down_commits(run, 1)  # or the pass would take no time
+        world.after(STALL_POLL_MS, resume_once_expired)
+
+    world.pause(process)
+    resume_once_expired()
+
+
 @set_action_name("pause_other")
 def pause_directory_or_client(run: Run, kind: int, length: int) -> None:
     """Pause the directory or a client. The directory loses no input during the pause."""
@@ -694,11 +719,11 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
 
 _DRAWN: Final[tuple[Action, ...]] = call, prompt, signal, put_runs, branch, drain_runs, sequence
 ACTIONS: Final[dict[str, Action]] = {
-    action.__name__: action for action in (*CLIENT_ACTIONS, *_DRAWN, *FAULT_COUNTERS)
+    action.__name__: action for action in (*CLIENT_ACTIONS, *_DRAWN, *FAULT_COUNTERS, stall_node)
 }
 
 
 def is_fault(action: Action) -> bool:
     """Return whether an action gives servers a reason to warn. Some counted ones are only calls."""
-    is_counted = action in FAULT_COUNTERS or action is sequence
+    is_counted = action in FAULT_COUNTERS or action in (sequence, stall_node)
     return is_counted and action not in (purge_groups, create_hot_spot, put_copies)

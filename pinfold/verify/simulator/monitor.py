@@ -98,6 +98,8 @@ class MonitoredMachine:
             new = after.nodes.get(name)
             if new and new.alive and not old.alive and new.boot == old.boot:
                 self._world.counts.increment("lapses and returns in one boot")
+                is_early = name in before.membership.expiring_nodes
+                self._world.counts.increment("returns before all copies are absent", is_early)
         if type(event) is Tick:
             checks.check_no_lease_expires_with_renewal_queued(self._process.loop, before, after)
         if after.halted:

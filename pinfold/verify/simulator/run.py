@@ -36,7 +36,7 @@ from pinfold.verify.simulator.fault_actions import (
 )
 from pinfold.verify.simulator.model import GROUPS, Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
-from pinfold.verify.simulator.swarm import has_runs, turn_on_random_features
+from pinfold.verify.simulator.swarm import has_runs, has_stalls, turn_on_random_features
 
 
 @define(frozen=True)
@@ -240,6 +240,7 @@ def build_action_table_for_profile(seed: int, profile: Profile) -> ActionTable:
     weights |= {action: weight * rng.pick((0, 0, seed % 3)) for action, weight in faults.items()}
     weights |= _weigh(put_runs=24, branch=16, drain_runs=1) if has_runs(seed) else {}
     weights |= _weigh(sequence=4) if has_runs(seed) and seed % 3 else {}
+    weights |= _weigh(stall_node=6) if has_stalls(seed) else {}
     table = build_action_table(weights | _weigh(advance=80, prompt=rng.pick((0, 8, 24)), signal=8))
     for index, kind in enumerate(OPERATIONS):
         weight = rng.pick((0, 1, 4)) * (1 + 3 * (kind in CALLS)) + 8 * (kind is CALLS[0])

@@ -196,6 +196,10 @@ def has_runs(seed: int) -> bool:
     return seed % 4 == 3
 
 
+def has_stalls(seed: int) -> bool:
+    return seed % 3 == 1
+
+
 def _choose_by_name(seed: int, options: dict[str, Any], percent: int) -> dict[str, Any]:
     """Draw each option from a stream of its own, so that a new one changes no other draw."""
     chosen = {}
@@ -223,6 +227,8 @@ def turn_on_random_features(shape: ClusterShape) -> ClusterShape:
         },
         **choose(FEATURES, 50),
     )
+    if has_stalls(shape.seed):
+        shape = evolve(shape, bite=1)  # a node's few copies then take several batches
     if rng.random_below(100) < 10:
         shape.settings["constants"] |= SPLIT_TABLES
     for part, options in RARE_SETTINGS.items():
