@@ -115,7 +115,9 @@ def _find_pending_at_node(
         return f"{name} and its record differ"
     if any(copy.condition is not Condition.VERIFIED for copy in node.copies.values()):
         return f"{name} has a copy that is not verified"
-    if record.draining and listed:
+    # No time passes in a world, so a drain waits for good for a node that stays down.
+    may_wait = any(each.is_missing and not each.draining for each in state.nodes.values())
+    if record.draining and listed and not (may_wait and name in state.drains.without_target):
         return f"{name} is draining"
     return ""
 
