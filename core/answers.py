@@ -423,14 +423,14 @@ class Awaited:
     epoch: int
     reason: Reason
     waiting_for: str = added_field("")
-    """If waiting for a purge timed out, a description of what still blocks the purge."""
+    """After a timeout, what still blocks a purge, or the nodes that a drain waits for."""
     run: GroupId = added_field(NO_RUN)
     relay: Peer = added_field(Peer(""))
     """For `"relayed"`, the address of the node that serves reads of the shared store's copy."""
     missing_nodes: tuple[NodeName, ...] = added_field(())
-    """If waiting for a purge timed out, the nodes that must be started or drained to end it."""
+    """After a timeout, the nodes that must be started or drained to end a purge or a drain."""
     skipped_disks: tuple[NodeName, ...] = added_field(())
-    """For `"purged"`, the nodes that run without their disk, which may still have the data."""
+    """For `"purged"`, the nodes whose disk was not seen emptied, and may still have the data."""
 
 
 @define
@@ -536,6 +536,8 @@ class NodeLine:
     """True if the node is down, and stopped cleanly or was drained."""
     missing: bool = added_field(False)
     """True if the node is down without a finished drain. An older directory never sets it."""
+    awaited_nodes: tuple[NodeName, ...] = added_field(())
+    """The missing nodes that this node's drain waits for, because no other can take its groups."""
 
     @property
     def is_retired(self) -> bool:

@@ -25,6 +25,8 @@ class Drains(Part):
     """Per draining node, the last copy that the drain has examined."""
     drain_refusals: dict[GroupId, tuple[NodeName, ...]] = soft(dict)
     """Per group on a draining node, the targets that have kept reporting no space for it."""
+    without_target: dict[NodeName, None] = soft(dict)
+    """The nodes whose drain has had to wait for a missing node since the last repair pass."""
 
     def resume(self) -> None:
         """Examine each copy again, because a record, hold or node has changed."""
@@ -35,6 +37,7 @@ class Drains(Part):
         self.resume()
         self.drain_after.pop(node, None)
         self.drain_refusals.clear()
+        self.without_target.pop(node, None)
 
     def avoid_target(self, group: GroupId, target: NodeName) -> None:
         self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
@@ -42,6 +45,7 @@ class Drains(Part):
     def on_node_forgotten(self, node: NodeName) -> None:
         self.futile_visits.pop(node, None)
         self.drain_after.pop(node, None)
+        self.without_target.pop(node, None)
         self.drain_refusals = {
             group: others
             for group, targets in self.drain_refusals.items()
@@ -50,6 +54,7 @@ class Drains(Part):
 
     def on_repair_interval(self) -> None:
         self.resume()  # a move's backoff may have ended since the last visit
+        self.without_target.clear()
 
 
 @define

@@ -18,7 +18,8 @@ from pinfold.core.state_fields import soft
 class NodeLink:
     """The directory's soft state about one node in the current term.
 
-    `seen` is the last order number that the node acknowledged, and `seen_at` is when it did so.
+    `seen` is the last order number that the node acknowledged, and `seen_at` is when it did so, or
+    when its lease ended.
     `ready` means that a full inventory has been reconciled, so the node can receive new copies.
     """
 

@@ -185,11 +185,16 @@ class Node(StoredRecord):
     copies_max: int = added_field(0)
     host: str = added_field("")
     retired: bool = added_field(False)
-    """True if the node was fully drained when its lease ended, or was drained afterward. A purge
-    does not wait for such a node to return.
+    """True if the node's drain has finished, or if it was drained while down. A purge does not
+    wait for such a node to return.
     """
     stopped: bool = added_field(False)
     """True if the node ended its last lease itself, with a final heartbeat."""
+    emptied: int = added_field(0)
+    """The incarnation that ended with its disk seen empty, or 0.
+
+    It is not a flag, because an older directory does not clear it when the node returns.
+    """
 
     @property
     def is_missing(self) -> bool:
@@ -223,6 +228,8 @@ class Mark(StoredRecord):
     cluster: str
     skipped: tuple[int, ...] = added_field(())
     regressed: str = added_field("")
+    abandoned: int = added_field(0)
+    """The revision at which a node whose disk may have data was forgotten after an outage, or 0."""
 
 
 @define

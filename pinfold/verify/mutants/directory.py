@@ -8,7 +8,7 @@ from pinfold.core.answers import Answered
 from pinfold.core.directory import Directory, timers
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, sessions
-from pinfold.core.directory.policy import ranking
+from pinfold.core.directory.policy import draining, ranking
 from pinfold.core.directory.records import capacity, holds, indexes, ledger, migration, transitions
 from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.recovery import adoption, reconcile, restoration
@@ -127,6 +127,11 @@ def inject_bug_source_goes_at_the_commit(patcher: Patcher) -> None:
             else other
         ),
     )
+
+
+@declare_mutant("move", "DRAIN-1", "a drain evicts its groups while their only target is down")
+def inject_bug_drains_ignore_missing_nodes(patcher: Patcher) -> None:
+    patcher.replace_function(draining.list_nodes_that_may_return, lambda ctx: ())
 
 
 @declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")

@@ -97,11 +97,9 @@ def check_only_drained_node_retires(step: Step) -> None:
     before = step.before
     for node in _list_failed_nodes(step):
         link = get_link(before, node.name)
-        is_known = (
-            link.ready
-            and not link.has_unknown_copies
-            and node.name not in before.inventories.comparing
-        )
+        has_inventory = link.ready and node.name not in before.inventories.comparing
+        was_finished = before.nodes[node.name].retired
+        is_known = (has_inventory or was_finished) and not link.has_unknown_copies
         # The facts in a last heartbeat apply first.
         copies_at = step.after.copies_at if step.facts else before.copies_at
         is_drained = node.draining and is_known and node.name not in copies_at
@@ -109,6 +107,20 @@ def check_only_drained_node_retires(step: Step) -> None:
             require(is_drained, "PURGE-1", "{} may have data, but is retired", node.name)
         elif not (step.facts or before.restored):
             require(not is_drained, "PURGE-1", "purges wait for the drained {}", node.name)
+
+
+@on_protocol()
+def check_drain_finishes_only_on_empty_node(step: Step) -> None:
+    """PURGE-1: a running node is recorded as drained only after an inventory, and stays empty."""
+    state = step.after
+    for name, node in state.nodes.items():
+        if not (node.alive and node.retired):
+            continue
+        require(node.draining and name not in state.copies_at, "PURGE-1", "{} has copies", node)
+        if not step.before.nodes[name].retired:
+            link = get_link(state, name)
+            is_known = link.ready and not link.has_unknown_copies
+            require(is_known, "PURGE-1", "{} may have data, but is retired", name)
 
 
 @on_protocol()
@@ -222,14 +234,15 @@ def check_registration_is_recorded(step: Step) -> None:
     state = step.after
     if node := _find_registered_node(step):
         wrong = list_differing_fields(node, step.event, REGISTERED_FIELDS)
+        old = step.before.nodes.get(node.name)
+        stays_retired = bool(old and old.alive and old.retired)
         require(
-            not (wrong or node.retired or node.stopped),
+            not (wrong or node.stopped) and node.retired == stays_retired,
             "ORDER-1",
             "{} is recorded as {}",
             step.event,
             node,
         )
-        old = step.before.nodes.get(node.name)
         if not (old and old.alive):
             require(
                 state.membership.links[node.name].tiers == step.event.tiers,

@@ -157,12 +157,13 @@ def check_load_is_attempted(step: Step) -> None:
 
 @on_step()
 def check_wait_describes_its_subject(step: Step) -> None:
-    """WAIT-1: a wait's response describes its group, or what an unfinished purge waits for."""
+    """WAIT-1: a wait's response describes its group, or what a purge or drain waits for."""
     for wait in _iter_ended_waits(step):
         answer = wait.answer
         require(answer.group == wait.waiter.group, "WAIT-1", "a wait ends with another group")
         is_blocked_purge = wait.waiter.want == "purged" and answer.outcome == "timeout"
-        require(bool(answer.waiting_for) == is_blocked_purge, "WAIT-1", "{}", answer)
+        is_blocked = is_blocked_purge or (answer.outcome == "timeout" and answer.missing_nodes)
+        require(bool(answer.waiting_for) == bool(is_blocked), "WAIT-1", "{}", answer)
         if answer.outcome == "timeout" or _is_overtaken(step, wait):
             continue
         group = None if wait.is_foreign else _find_group(step.after, wait.waiter)

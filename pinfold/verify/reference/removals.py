@@ -62,12 +62,22 @@ def check_evicted_group_has_no_ref(model: ModelState, old: Described) -> None:
 def check_drain_evicts_as_last_resort(model: ModelState, old: Described, view: View) -> None:
     """DRAIN-1: a drain evicts only its node's groups, and none that another node has space for."""
     require(_may_drain_evict(model, old, view), "DRAIN-1", "a drain evicts a group that fits")
+    check_drain_waits_for_missing_nodes(model, view)
+
+
+def check_drain_waits_for_missing_nodes(model: ModelState, view: View) -> None:
+    """DRAIN-1: a drain gives up no group while a node that is not drained may still return."""
+    for name, host in model.hosts.items():
+        is_missing = name in view.locations and not (view.is_alive(name) or host.is_draining)
+        may_return = view.now < host.seen_at + model.settings.absent_limit_ms
+        require(not (is_missing and may_return), "DRAIN-1", f"a drain does not wait for {name}")
 
 
 def check_unrequested_deferral(model: ModelState, key: GroupId, view: View) -> None:
     """EVICT-1: apart from a command or a purge, only a drain marks a held group for eviction."""
     old = model.view.groups.get(key)
     require(old and _may_drain_evict(model, old, view), "EVICT-1", "a group leaves unasked")
+    check_drain_waits_for_missing_nodes(model, view)
 
 
 def check_eviction_has_cause(model: ModelState, old: Described, view: View) -> None:

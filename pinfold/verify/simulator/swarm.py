@@ -161,6 +161,7 @@ RARE_SETTINGS: Final[dict[str, dict[str, Any]]] = {
         "client.rpc.FLIGHT_REQUESTS_MAX": 2,
         "client.runs.HEAD_BYTES_MAX": 1,
         "directory.context.HOLD_SAMPLE_MAX": 1,
+        "directory.handlers.retirement.ABANDONED_MAX": 1,
         "directory.policy.balancing.GROUPS_MAX": 2,
         "directory.policy.balancing.TRANSFERS_MAX": 1,
         "directory.policy.prefetch.IN_FLIGHT_MAX": 1,

@@ -13,8 +13,9 @@ from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.core import commands, orders
 from pinfold.core.commands import Evict
 from pinfold.core.directory import Directory, timers
-from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.handlers import retirement
 from pinfold.core.directory.policy.ranking import EXPIRY
+from pinfold.core.directory.records import absence
 from pinfold.core.directory.state import (
     RECORD_TYPES,
     SELF_KEY,
@@ -286,7 +287,7 @@ def test_stores_and_forgotten_nodes_need_ticks() -> None:
     ctx = make_context(stores=(StoreSpec(STORE, 1),))
     ctx.state.repair_at = NOW + 300
     assert timers.next_tick_time(ctx) == NOW + 300
-    add_node(ctx, N1, draining=True, boot=membership.FORGOTTEN)
+    add_node(ctx, N1, draining=True, boot=absence.FORGOTTEN)
     assert timers.next_tick_time(ctx) == NOW
 
 
@@ -464,7 +465,7 @@ def test_only_dead_nodes_without_copies_are_forgotten() -> None:
         (5, [N1, N2, "", STORE]),
     ):
         ctx.now = NOW + elapsed
-        membership.remove_idle_nodes(ctx)
+        retirement.remove_idle_nodes(ctx)
         assert [*state.nodes, *state.marks] == names
     assert not {N1, N2} & set(state.membership.idle)
 

@@ -8,7 +8,7 @@ from attrs import evolve
 from pinfold.core import commands, effects, orders, reports
 from pinfold.core.answers import DrainAccepted
 from pinfold.core.commands import Drain
-from pinfold.core.directory.handlers import membership
+from pinfold.core.directory.handlers import membership, retirement
 from pinfold.core.directory.state import SELF_KEY, Lease, Mark, Node, NodeLink, Restored, StoreSpec
 from pinfold.core.ids import AUTHORITATIVE, FREEING, INCOMING, NO_COPY, Reason, Role, State
 from tests.support.bare_directory import NO_ALARM, NOW
@@ -305,7 +305,7 @@ def test_deleted_node_leaves_no_record():
     for table in tables:
         table[N1] = table[N2] = 1
     for _ in range(2):
-        membership.delete_node_record(ctx, N1)
+        retirement.delete_node_record(ctx, N1)
     assert [list(table) for table in tables] == [[N2]] * len(tables)
     assert ctx.persist == [(name, N1, None) for name in durable]
     assert (ctx.revision, state.counters) == (52, {"nodes_forgotten": 2})
@@ -316,12 +316,12 @@ def test_forgotten_node_loses_its_copies_in_batches_and_then_its_record(restore)
     ctx, _ = make_scene(housekeeping_items=3)
     ctx.state.restored = {SELF_KEY: restore} if restore else {}
     for left in (2, 0):
-        membership.forget_node(ctx, N1)
+        retirement.forget_node(ctx, N1)
         assert (len(ctx.state.copies_at.get(N1, ())), N1 in ctx.state.nodes) == (left, True)
-    membership.forget_node(ctx, N2)  # the target of two moves
+    retirement.forget_node(ctx, N2)  # the target of two moves
     assert ctx.state.counters["moves_aborted_lost"] == 2
     ctx.persist.clear()
-    membership.forget_node(ctx, N1)
+    retirement.forget_node(ctx, N1)
     assert ctx.persist == [(effects.NODES, N1, None)] + [(effects.RESTORED, N1, restore)] * bool(
         restore
     )
@@ -343,7 +343,7 @@ def test_forgotten_node_loses_its_copies_in_batches_and_then_its_record(restore)
 def test_invalid_drain_names_the_failed_check(n1, body, reason, check):
     ctx = make_directory(n1, stores=(StoreSpec(STORE, 9),))
     ctx.state.marks = dict.fromkeys((SELF_KEY, N2, STORE), Mark("x"))
-    refusal = membership.handle_drain(ctx, body)
+    refusal = retirement.handle_drain(ctx, body)
     assert (refusal.reason, refusal.check, ctx.persist) == (reason, check, [])
     assert reason != "UnknownNode" or refusal.detail == repr(body.node)
 
@@ -373,7 +373,7 @@ def test_drain_is_recorded_once_and_restarts_background_work(n1, body, change):
     state.copies_at[N1] = {1: 1, 2: 2}
     state.marks[N1] = Mark("")
     for _ in range(1 if body.forget else 2):
-        assert membership.handle_drain(ctx, body) == DrainAccepted(N1, 2, 51)
+        assert retirement.handle_drain(ctx, body) == DrainAccepted(N1, 2, 51)
     assert (state.nodes[N1], ctx.persist) == (record, [(effects.NODES, N1, record)])
     assert (state.drains.futile_visits, state.drains.drain_after, state.alarm_at) == ({}, {}, NOW)
 
@@ -381,7 +381,7 @@ def test_drain_is_recorded_once_and_restarts_background_work(n1, body, change):
 def test_node_known_only_by_its_mark_can_be_retired():
     ctx = make_directory()
     ctx.state.marks[N1] = Mark("x")
-    assert membership.handle_drain(ctx, Drain(N1)) == DrainAccepted(N1, 0, 51)
+    assert retirement.handle_drain(ctx, Drain(N1)) == DrainAccepted(N1, 0, 51)
     assert ctx.state.nodes[N1] == Node(
         N1, "", "", 50, 0, (), alive=False, draining=True, retired=True
     )

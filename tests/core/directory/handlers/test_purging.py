@@ -13,6 +13,7 @@ from pinfold.core.commands import Purge
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import purging
 from pinfold.core.directory.handlers.purging import PASS_START, make_purge_id
+from pinfold.core.directory.records import absence
 from pinfold.core.directory.state import (
     SELF_KEY,
     Mark,
@@ -581,7 +582,8 @@ def test_first_pass_evicts_idle_groups_and_defers_held_ones_once() -> None:
 
 
 def test_only_a_disk_that_was_left_out_counts_as_skipped() -> None:
-    state = make_context().state
+    ctx = make_context()
+    state = ctx.state
     memory = TierFill(Tier.DRAM, 1, 0)
     for name, cluster, tiers in (
         ("left out", "c", (memory,)),
@@ -589,9 +591,10 @@ def test_only_a_disk_that_was_left_out_counts_as_skipped() -> None:
         ("never had one", "", (memory,)),
         ("not heard from", "c", ()),
     ):
+        add_node(ctx, name)
         state.marks[name] = Mark(cluster)
         state.membership.links[name] = NodeLink(tiers=tiers)
-    assert purging.list_nodes_without_their_disk(state) == ("left out",)
+    assert absence.list_unseen_disks(ctx) == ("left out",)
 
 
 def test_blocker_points_to_a_failing_disk() -> None:
