@@ -51,7 +51,7 @@ class SavedUse(NamedTuple):
 
 
 NEVER_USED: Final = AccessStats(0, 0, 0, 0, 0, 0)
-Scope = NodeName | tuple[NodeName, str] | tuple[()]
+Scope = NodeName | tuple[NodeName, str] | tuple[NodeName, str, str] | tuple[()]
 Rank = tuple[Any, ...]
 """A sort key of an eviction index, whose length depends on the policy's score.
 

@@ -129,6 +129,15 @@ def inject_bug_source_goes_at_the_commit(patcher: Patcher) -> None:
     )
 
 
+@declare_mutant("capacity", "EVICT-2", "priorities are ignored beside a disk that refuses writes")
+def inject_bug_stranded_copies_hide_priorities(patcher: Patcher) -> None:
+    def peek_unless_stranded(peek: Any, ctx: StepContext, scope: Any) -> Any:
+        is_hidden = scope[2:] == (ranking.BY_PRIORITY,) and ctx.state.stuck_space.stranded
+        return None if is_hidden else peek(ctx, scope)
+
+    patcher.wrap_function(ranking.peek_next_victim, peek_unless_stranded)
+
+
 @declare_mutant("move", "DRAIN-1", "a drain evicts its groups while their only target is down")
 def inject_bug_drains_ignore_missing_nodes(patcher: Patcher) -> None:
     patcher.replace_function(draining.list_nodes_that_may_return, lambda ctx: ())

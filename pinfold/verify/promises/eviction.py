@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from pinfold.core import reports
+from pinfold.core.directory.policy.ranking import BY_PRIORITY
 from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import Copy, DirectoryState, Group
 from pinfold.core.events import Tick
@@ -57,7 +58,8 @@ def _awaits_first_ranking(state: DirectoryState, group: Group) -> bool:
     if reached is None or group.id <= reached or group.spec.priority:
         return False
     (copy,) = state.copies[group.id]
-    return (copy.node, group.spec.key.tenant) not in dict(state.ranking.ranks.get(group.id, ()))
+    scope = copy.node, group.spec.key.tenant, BY_PRIORITY
+    return scope not in dict(state.ranking.ranks.get(group.id, ()))
 
 
 @on_change()
