@@ -22,6 +22,8 @@ from attrs import define
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 from pinfold.core.errors import WorldError
+from pinfold.core.long_passes import track
+from pinfold.system.progress import report_progress
 
 STORE_FORMAT: Final = 1
 """Version of the layout of tables, keys and records. A store with a higher version is rejected."""
@@ -242,7 +244,7 @@ class MetadataStore(ABC):
         while True:
             records: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}
             try:
-                for table, key, record in self.scan():
+                for table, key, record in track(self.scan(), report_progress):
                     records[table][key] = record
                 return records
             except ScanInterrupted:

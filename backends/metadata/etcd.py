@@ -15,6 +15,7 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -44,9 +45,12 @@ from pinfold.backends.metadata.records import RecordCodec
 from pinfold.backends.metadata.validation import Schema
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
+from pinfold.system.progress import report_progress
 
 BACKPRESSURE_S: Final = 0.25
 """The longest time that a commit waits for the thread that merges the journal into the records."""
+STRETCH_RECORDS: Final = 50_000
+"""How many records a standby reads at one revision of etcd."""
 
 
 def _encode_with_nonce(number: int) -> bytes:
@@ -246,33 +250,62 @@ class EtcdStore(MetadataStore):
 
         After ScanInterrupted, the next call reads all records again.
         """
-        view = self._read_control_keys()
-        codec = self._codec
-        replica = self._replica
-        if replica is None:
-            replica = {table: {} for table in self.tables}
-            for table, key, record in codec.decode(journal.read_records(self.etcd, view)):
-                replica[table][key] = record
-            self._replica, self._last_applied = replica, view.get_int(HEAD)
-            self._replica_revision, view = view.revision, self._read_control_keys()
+        if self._replica is None:
+            self._replica = self._read_replica()
         try:
-            # A snapshot restored with `--bump-revision` may have reached the same commit numbers
-            # with other commits. It is marked as compacted, so this read fails.
-            self.etcd.read_prefix_snapshot(HEAD, revision=self._replica_revision)
-            self._replica_revision = view.revision
-            for changes in journal.read_commits(self.etcd, view, self._last_applied):
-                for table, key in [
-                    codec.validator.decode_full_key(key) for key, value in changes if value is None
-                ]:
-                    replica[table].pop(key, None)
-                for table, key, record in codec.decode(
-                    [(key, value) for key, value in changes if value is not None]
-                ):
-                    replica[table][key] = record
-                self._last_applied += 1
+            self._apply_new_commits(self._replica, self._read_control_keys())
         except ScanInterrupted:
             self._replica = None
             raise
+
+    def _read_replica(self) -> dict[str, dict[Any, Any]]:
+        """Read all records in stretches, each at etcd's latest revision.
+
+        A single revision would be compacted before a large store is read. A record that changes
+        meanwhile comes from its commits, and any other is the same at every revision.
+        """
+        replica: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}
+        view = self._read_control_keys()
+        self._last_applied = view.get_int(FOLDED)
+        self._replica_revision = view.revision
+        changed = set[bytes]()
+        start = b""
+        while True:
+            changed |= self._apply_new_commits(replica, view)
+            rows = list(
+                islice(journal.read_merged_records(self.etcd, view, start), STRETCH_RECORDS)
+            )
+            self._add_records(replica, [(key, value) for key, value in rows if key not in changed])
+            report_progress()
+            if len(rows) < STRETCH_RECORDS:
+                return replica
+            last_key, _ = rows[-1]
+            start = last_key + b"\0"
+            view = self._read_control_keys()
+
+    def _apply_new_commits(self, replica: dict[str, dict[Any, Any]], view: EtcdView) -> set[bytes]:
+        """Bring `replica` up to the last commit of `view`, and return the keys that changed."""
+        # A snapshot restored with `--bump-revision` may have reached the same commit numbers with
+        # other commits. It is marked as compacted, so this read fails.
+        self.etcd.read_prefix_snapshot(HEAD, revision=self._replica_revision)
+        self._replica_revision = view.revision
+        changed = set[bytes]()
+        for changes in journal.read_commits(self.etcd, view, self._last_applied):
+            changed.update([key for key, _ in changes])
+            deleted = [key for key, value in changes if value is None]
+            for table, name in map(self._codec.validator.decode_full_key, deleted):
+                replica[table].pop(name, None)
+            self._add_records(
+                replica, [(key, value) for key, value in changes if value is not None]
+            )
+            self._last_applied += 1
+        return changed
+
+    def _add_records(
+        self, replica: dict[str, dict[Any, Any]], rows: list[tuple[bytes, bytes]]
+    ) -> None:
+        for table, key, record in self._codec.decode(rows):
+            replica[table][key] = record
 
     def mark_store_as_outdated_copy(self) -> None:
         """Mark the store as an outdated copy, so that no directory starts on it."""

@@ -117,20 +117,19 @@ def read_records(etcd: EtcdClient, view: EtcdView) -> Iterator[tuple[bytes, byte
         for changes in read_commits(etcd, view, view.get_int(FOLDED))
         for key, value in changes
     }
-    folded = (
-        (
-            key[2:],
-            value
-            or b"".join(
-                piece for _, piece in etcd.read_range(_large_record_prefix(key[2:]), view.revision)
-            ),
-        )
-        for key, value in etcd.read_range(b"r/", view.revision)
-        if key[2:] not in recent
-    )
+    folded = (row for row in read_merged_records(etcd, view) if row[0] not in recent)
     return heapq.merge(
         folded, sorted((key, value) for key, value in recent.items() if value is not None)
     )
+
+
+def read_merged_records(
+    etcd: EtcdClient, view: EtcdView, start: bytes = b""
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the records from the key `start` on, without the changes that only the journal has."""
+    for key, value in etcd.read_range(b"r/", view.revision, b"r/" + start):
+        pieces = () if value else etcd.read_range(_large_record_prefix(key[2:]), view.revision)
+        yield key[2:], value or b"".join(piece for _, piece in pieces)
 
 
 def write_records(

@@ -50,6 +50,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.core.requests import Payload
+from pinfold.system.progress import report_progress
 
 RUN_BYTES_MAX: Final = 8 << 20
 """The maximum size of one read of adjacent blocks, which bounds the memory use of verification."""
@@ -275,6 +276,7 @@ class FileTier:
         refused: list[Damage] = []
         foreign: list[str] = []
         for name in self._files.names():
+            report_progress()
             parsed = parse_file_name(name)
             if parsed is None:
                 is_own = name == MARK_NAME or name.startswith(PROBE_PREFIX)

@@ -33,7 +33,7 @@ spec:
           image: "pinfold"
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           resources: {"requests":{"cpu":"1","memory":"2Gi"}}
-          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # a million groups take a minute to load
+          startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # /livez succeeds while loading makes progress
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
           livenessProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 30, timeoutSeconds: 5, failureThreshold: 6}
           args:

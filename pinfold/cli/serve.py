@@ -54,6 +54,9 @@ STORE_OPTION = setting_option(
 )
 METADATA_OPTION = setting_option("directory.store", "--metadata", metavar="lmdb|memory|NAME")
 
+REOPEN_MS = 24 * 3_600_000
+"""How long `up` waits for servers with earlier data, whose start grows with that data."""
+
 
 def _add_process_options(command: F) -> F:
     ready = click.option(
@@ -228,6 +231,8 @@ def run_up_command(
         endpoint=config.settings.directory.bind if has_explicit_bind else "",
         keys=keys,
     )
+    if data and (data / ("c1/directory" if cells else "directory")).exists():
+        options = evolve(options, start_ms=REOPEN_MS)
     if is_reachable_from_other_hosts(options.endpoint):
         log.warning(
             "the nodes listen on loopback, so loads and stores from other hosts will fail: "

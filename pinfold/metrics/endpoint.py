@@ -4,7 +4,8 @@
         print(endpoint.url)
 
 This is the only module that imports prometheus-client. Counters are collected on demand, inside the
-event loop, so a successful `/livez` proves that the loop is running.
+event loop, so a successful `/livez` proves that the loop is running, or that the work which
+keeps it from running advances.
 """
 
 from __future__ import annotations
@@ -51,14 +52,20 @@ class MetricsEndpoint(Collector):
     """Serves Prometheus metrics and health probes over HTTP, while its `with` block runs.
 
     `cell_of` returns the label `cell` of a process's series, or "" for no such label.
+    `is_progressing` returns whether a process is alive although its loop cannot run yet.
     """
 
     def __init__(
-        self, address: str, sample: Sampler, cell_of: Callable[[str], str] = lambda _: ""
+        self,
+        address: str,
+        sample: Sampler,
+        cell_of: Callable[[str], str] = lambda _: "",
+        is_progressing: Callable[[], bool] = bool,
     ) -> None:
         host, _, port = address.rpartition(":")
         self._sample = sample
         self._cell_of = cell_of
+        self._is_progressing = is_progressing
         try:
             self._server = _HttpServer((host.strip("[]"), int(port)), self._build_response)
         except OSError as error:
@@ -104,7 +111,7 @@ class MetricsEndpoint(Collector):
             return 200, content_type, encode(self)
         if path not in ("/livez", "/readyz"):
             return 404, "text/plain", b"not found: use /metrics, /livez or /readyz\n"
-        samples = self._sample()
+        samples = {} if path == "/livez" and self._is_progressing() else self._sample()
         failures = [
             f"{process} is not responding"
             for process, counters in samples.items()

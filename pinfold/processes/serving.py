@@ -22,7 +22,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
@@ -30,7 +30,8 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from pinfold.core.errors import WorldError
 from pinfold.loops.logs import Log
 from pinfold.metrics import ProcessCounters
-from pinfold.system.clock import monotonic_us, perf_counter_ns
+from pinfold.system.clock import monotonic_us, perf_counter_ns, seconds_since_host_boot
+from pinfold.system.progress import watch_progress
 
 if TYPE_CHECKING:
     from pinfold.metrics.endpoint import MetricsEndpoint
@@ -40,6 +41,11 @@ T = TypeVar("T")
 
 LIVENESS_TIMEOUT_S: Final = 2.0
 """An event loop that completes no iteration for this long is reported as not alive."""
+PROGRESS_INTERVAL_S: Final = 0.1
+PROGRESS_TIMEOUT_S: Final = 10.0
+"""How long a report of progress stands in for the event loop."""
+START_EXTENSION_US: Final = 180_000_000
+"""How long systemd must still wait for the start after a report of progress."""
 
 
 class ProcessHost:
@@ -65,6 +71,10 @@ class ProcessHost:
         watchdog.
         """
         self._last_watchdog_ping_ns = 0
+        self._is_loop_running = False
+        self.progressed_s = float("-inf")
+        """When the main thread last reported progress, in `seconds_since_host_boot`."""
+        self._watches = ExitStack()
 
     def __enter__(self) -> Self:
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -74,9 +84,11 @@ class ProcessHost:
         if self._parent_fd >= 0:
             os.set_inheritable(self._parent_fd, False)
             self._wake_on_parent_exit()
+        self._watches.enter_context(watch_progress(self._on_progress))
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._watches.close()
         signal.set_wakeup_fd(self._previous_wakeup_fd)
         for signal_number, handler in self._previous_handlers.items():
             signal.signal(signal_number, handler)
@@ -102,12 +114,8 @@ class ProcessHost:
 
         Every loop iteration calls this method, so it also pings systemd's watchdog.
         """
-        if (
-            self._watchdog_interval_ns
-            and perf_counter_ns() - self._last_watchdog_ping_ns >= self._watchdog_interval_ns
-        ):
-            self._last_watchdog_ping_ns = perf_counter_ns()
-            notify_systemd("WATCHDOG=1")
+        self._ping_watchdog()
+        self._is_loop_running = True
         if self._reader in ready:
             with suppress(BlockingIOError):
                 os.read(self._reader, 512)
@@ -120,6 +128,27 @@ class ProcessHost:
                     future.set_exception(error)
         if self._parent_fd in ready and not self.stop_reason:
             self.stop_reason = "the parent process exited"
+
+    def _ping_watchdog(self) -> None:
+        if (
+            self._watchdog_interval_ns
+            and perf_counter_ns() - self._last_watchdog_ping_ns >= self._watchdog_interval_ns
+        ):
+            self._last_watchdog_ping_ns = perf_counter_ns()
+            notify_systemd("WATCHDOG=1")
+
+    def _on_progress(self) -> None:
+        self._is_loop_running = False
+        now_s = seconds_since_host_boot()
+        if now_s - self.progressed_s >= PROGRESS_INTERVAL_S:
+            self.progressed_s = now_s
+            self._ping_watchdog()
+            extend_start_timeout()
+
+    def is_progressing(self) -> bool:
+        """Return whether work that advances keeps the event loop from running."""
+        is_recent = seconds_since_host_boot() - self.progressed_s < PROGRESS_TIMEOUT_S
+        return is_recent and not self._is_loop_running
 
     def wait(self, ms: float) -> None:
         """Wait up to `ms` for one of `fds`, and handle those that are readable."""
@@ -170,6 +199,7 @@ def open_metrics_endpoint(
         address,
         lambda: {process: host.call_in_loop(collect_counters, LIVENESS_TIMEOUT_S)},
         lambda _: cell,
+        host.is_progressing,
     )
 
 
@@ -191,11 +221,15 @@ def notify_systemd(message: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            # Send watchdog pings without blocking, so that a slow systemd cannot stall the server.
-            sock.setblocking(message != "WATCHDOG=1")
+            # Send signs of life without blocking, so that a slow systemd cannot stall the server.
+            sock.setblocking(message == "READY=1")
             sock.sendto(
                 message.encode(), f"\0{address[1:]}" if address.startswith("@") else address
             )
+
+
+def extend_start_timeout() -> None:
+    notify_systemd(f"EXTEND_TIMEOUT_USEC={START_EXTENSION_US}")
 
 
 def announce_ready(ready_info: dict[str, Any], ready_file: str = "") -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 from contextlib import ExitStack, closing, suppress
 from threading import Event, Thread
 from typing import Final, TypeVar
@@ -46,6 +46,7 @@ from pinfold.processes.serving import (
     NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
+    extend_start_timeout,
     is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
@@ -60,13 +61,14 @@ from pinfold.settings.keys import (
 )
 from pinfold.settings.sources import ConfigError
 from pinfold.system.clock import monotonic_ms, seconds_since_host_boot, wall_time_ns
+from pinfold.system.progress import watch_progress
 from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
 from pinfold.transport.zmq import ServerWire
 
 W = TypeVar("W", bound=ServerWire)
 POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
-"""A leader whose loop completes no iteration for this long resigns."""
+"""A leader whose loop completes no iteration, and reports no progress, for this long resigns."""
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
 
@@ -116,6 +118,7 @@ class ElectedDirectory:
         """Why the last election step failed, or "" if it succeeded."""
         self._claims = Claims()
         self._comparison = ReachComparison()
+        self._put_off: Sized = ()
         self._unknown_commits = 0
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
@@ -305,6 +308,8 @@ class ElectedDirectory:
             self.settings.etcd.lease_ms,
         )
         self._comparison = tenure.comparison
+        self._put_off = tenure.put_off
+        loop.on_put_off = tenure.note_put_off
         while (code := loop.run_once()) is None:
             if announced is not (announced := self._election.addresses):
                 self._announce_directories(wire)
@@ -383,7 +388,8 @@ class ElectedDirectory:
         This directory is a candidate only if its records are up to date and its main loop is not
         stuck.
         """
-        is_eligible = self._is_warm and seconds_since_host_boot() - self._last_iteration_s < STUCK_S
+        alive_s = max(self._last_iteration_s, self._host.progressed_s)
+        is_eligible = self._is_warm and seconds_since_host_boot() - alive_s < STUCK_S
         lag_ms = round(1_000 * (seconds_since_host_boot() - self._synced_s))
         try:
             self._election.step(
@@ -408,7 +414,8 @@ class ElectedDirectory:
                 compact=False,
                 on_error=self._warn_sync_failure,
             )
-            self._store.update_standby_records()
+            with watch_progress(extend_start_timeout):
+                self._store.update_standby_records()
         except StoreMissing as error:
             raise ConfigError(
                 f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`"
@@ -482,7 +489,8 @@ class ElectedDirectory:
         if self._loop is not None and not (state := self._loop.machine.state).leases.node_due:
             # A node that has stopped cleanly did reach this leader, with its last heartbeat.
             is_cut_off = any(node.is_missing and not node.stopped for node in state.nodes.values())
-            reason = reason or "no node reaches the leader" * is_cut_off
+            if is_cut_off and not self._put_off:
+                reason = reason or "no node reaches the leader"
         if reason or not is_leader:
             counters |= describe_readiness(reason, "process.")
         if self._loop is not None:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from pinfold.core.directory.records.health import does_node_report_component_failure
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState
-from pinfold.core.reports import Part
+from pinfold.core.ids import NodeName
+from pinfold.core.reports import Part, Register
 from pinfold.loops import POLL_MS_MAX
 from pinfold.transport.keys import strip_public_key
 
@@ -22,6 +23,8 @@ NOTICE_MS: Final = 3_000
 """How long a standby may take to notice that a node has stopped."""
 PATIENCE_MS: Final = 4_000
 """How long a difference must last, unless a long `etcd.lease` delays the standbys' reports."""
+REGISTER_MS: Final = 6_000
+"""How long a node may take to repeat its registration, with the default `node.register_max`."""
 RETRY_MS: Final = 600_000
 COMPARE_MS: Final = 100
 IDLE_LEASES: Final = 5
@@ -120,6 +123,8 @@ class Tenure:
         self._stale_report_ms = patience_ms + etcd_lease_ms
         self._stopped_ms: dict[str, int] = {}
         """When this leader first saw that each node had stopped cleanly."""
+        self.put_off: dict[NodeName, tuple[str, int]] = {}
+        """The nodes that wait for this leader itself: their address, and when they last did."""
         self._election = election
         self._claims = claims
         self._node_lease_ms = config.node_lease_ms
@@ -132,6 +137,7 @@ class Tenure:
 
     def find_reason_to_yield(self, state: DirectoryState, inputs: int, now_ms: int) -> str:
         """Return why the leader must resign now, or "". `inputs` counts the term's messages."""
+        self._expire_put_off_nodes(state, now_ms)
         reason = self._check_for_silence(state, inputs, now_ms)
         if self._first_leases and inputs:
             reason = reason or self._check_for_absent_nodes(state)
@@ -140,6 +146,17 @@ class Tenure:
         if reason:
             self._claims.on_yield(now_ms)
         return reason
+
+    def note_put_off(self, request: Register) -> None:
+        self.put_off[request.node] = strip_public_key(request.address), self._checked_ms
+
+    def _expire_put_off_nodes(self, state: DirectoryState, now_ms: int) -> None:
+        """Drop the nodes that have registered, or have had the time to try again."""
+        for name, (address, waited_ms) in list(self.put_off.items()):
+            if name in state.membership.expiring_nodes:
+                self.put_off[name] = address, now_ms
+            elif name in state.leases.node_due or now_ms - waited_ms >= REGISTER_MS:
+                del self.put_off[name]
 
     def _check_for_silence(self, state: DirectoryState, inputs: int, now_ms: int) -> str:
         self._idle_budget_ms -= min(POLL_MS_MAX, now_ms - self._checked_ms)
@@ -170,7 +187,7 @@ class Tenure:
         return any(reach.get(name, name != election.name) for name in election.lags_ms)
 
     def _find_reach_of_standbys(self, state: DirectoryState, now_ms: int) -> dict[str, Set[str]]:
-        """Return the standbys' reports, without the nodes that have just stopped cleanly.
+        """Return the standbys' reports, without the nodes that have just stopped or are put off.
 
         Such a node counts again later, because it may have returned and reach only a standby.
         """
@@ -182,6 +199,7 @@ class Tenure:
             for node, since_ms in self._stopped_ms.items()
             if now_ms - since_ms < self._stale_report_ms and node not in running
         }
+        gone |= {address for address, _ in self.put_off.values()} - running
         return {name: nodes - gone for name, nodes in self._election.reach.items()}
 
     def _compare_with_standbys(self, state: DirectoryState, now_ms: int) -> str:

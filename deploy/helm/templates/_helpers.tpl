@@ -130,7 +130,7 @@ enableServiceLinks: false
 image: {{ (index . 0).Values.image | quote }}
 securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
 resources: {{ toJson (index . 1).resources }}
-startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # a million groups take a minute to load
+startupProbe: {httpGet: {path: /livez, port: metrics}, periodSeconds: 5, failureThreshold: 120, terminationGracePeriodSeconds: 60} # /livez succeeds while loading makes progress
 readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
 {{- end }}
 

@@ -90,8 +90,11 @@ spec:
           {{- end }}
           {{- if not $nodes.persistent }}
           lifecycle:
+            {{- if $nodes.hostPath }}
+            # A node that still reads a large disk may be unknown (exit code 6), and then has no drain to end.
+            postStart: {exec: {command: [sh, -c, '"$@" || test $? = 6', sh, pinfold, drain, --off, --timeout=5m{{ $cellFlag }}]}}
+            {{- else }}
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m{{ $cellFlag }}]}}
-            {{- if not $nodes.hostPath }}
             preStop: {exec: {command: [pinfold, drain, --wait, --timeout=9m, --stall=30s{{ $cellFlag }}]}} # the disk ends with the pod
             {{- end }}
           {{- end }}

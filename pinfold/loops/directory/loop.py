@@ -31,6 +31,7 @@ from pinfold.core import answers, commands, events, reports
 from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.directory import Directory
 from pinfold.core.directory.context import CROSS_TENANT_COUNTER
+from pinfold.core.directory.handlers.membership import is_put_off
 from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.policy.usage import capacity_in_chunks
 from pinfold.core.directory.records.health import list_nodes_at
@@ -54,6 +55,7 @@ from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
 from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
 from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant, list_request_items
+from pinfold.system.progress import report_progress
 from pinfold.transport.base import PolledWire
 
 DIRECTORY_EVENT_TYPES: Final = frozenset(get_args(events.DirectoryEvent))
@@ -164,6 +166,8 @@ class DirectoryLoop:
         )
         self.extra_counters: Callable[[], dict[str, int]] = dict
         self.has_older_standby: Callable[[], bool] = bool
+        self.on_put_off: Callable[[reports.Register], None] = lambda _: None
+        """Receives each registration that must wait for this directory's own work."""
         self.greets_standbys: dict[str, bool] = {}
         """`Heartbeat.greets_standbys` by node."""
         self._client_links = ClientLinks()
@@ -230,7 +234,7 @@ class DirectoryLoop:
         self._early_claim = None if self._claimed_term else self._fence_predecessor()
         tables = store.load()
         state = (
-            Directory.load(tables)
+            Directory.load(tables, report_progress)
             if tables.get(META)
             else Directory.blank(store.identity.store_id, identity.shard, identity.shards)
         )
@@ -268,7 +272,9 @@ class DirectoryLoop:
         previous = claimed - 1 if self._early_claim else claimed
         now = self.now()
         state = self.machine.state
-        started = self.machine.start(now, previous, self._identity.cluster, self._floor)
+        started = self.machine.start(
+            now, previous, self._identity.cluster, self._floor, report_progress
+        )
         if limits := [(TENANTS, each.tenant, each) for each in self._first_limits]:
             started = evolve(started, persist=(*started.persist, *limits))
         self.store.fence(state.meta.term)
@@ -589,6 +595,8 @@ class DirectoryLoop:
             self._client_links.record(tenant, source, nodes, now)
         elif type(message) is reports.Heartbeat and message.node in self.machine.state.nodes:
             self.greets_standbys[message.node] = message.greets_standbys
+        elif type(message) is reports.Register and is_put_off(self.machine.state, message):
+            self.on_put_off(message)
 
     def _is_blocked_by_store_failure(self, message: Any, now: int) -> bool:
         if not self.has_term:

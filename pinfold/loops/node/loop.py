@@ -46,6 +46,7 @@ from pinfold.loops.stats import (
     describe_readiness,
     merge_counters,
 )
+from pinfold.system.progress import report_progress
 from pinfold.transport.base import PolledWire
 
 if TYPE_CHECKING:
@@ -199,6 +200,7 @@ class NodeLoop:
         """
         report = ssd.scan(verify_bytes=False)
         for found in report.found:
+            report_progress()
             self.step(found.event(Tier.SSD, compared=False))
         for damage in report.unread:
             self.log.warning(
