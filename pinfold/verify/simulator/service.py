@@ -75,9 +75,10 @@ def _check_slow_and_hung_store(run: Run) -> None:
     )
     world.advance(1_000)
     # The directory does not know that `node.tenant` keeps other tenants out of DRAM.
-    _check_gets(
-        run, STORE, 5_000, "" if "tenant" in world.shape.settings["node"] else "AttemptsUsed"
-    )
+    is_dedicated = "tenant" in world.shape.settings["node"]
+    # A stale route and a lookup use two attempts before the load begins.
+    has_few_attempts = "route_attempts" in world.shape.settings["client"]
+    _check_gets(run, STORE, 5_000, "" if is_dedicated or has_few_attempts else "AttemptsUsed")
     world.store_hung_until = world.now + 6_000
     _check_gets(run, STORE, 4_000)  # the nodes notice the hang
     _check_gets(run, STORE, 1_000, "DeadlineReached")
