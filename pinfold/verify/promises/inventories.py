@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from pinfold.core import orders, reports
 from pinfold.core.directory.state import Copy, Group
+from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import FREEING, INCOMING, WRITING
 from pinfold.core.reports import Condition
@@ -20,7 +21,7 @@ from pinfold.verify.promises.records import (
     list_copies_at,
 )
 from pinfold.verify.promises.rules import RuleSet, require
-from pinfold.verify.promises.step import Step, on_node_message
+from pinfold.verify.promises.step import Step, on_node_message, on_protocol
 
 on_inventory = RuleSet[Step]()
 """Each step that compares a whole inventory. `event` has the entries of all its parts."""
@@ -166,6 +167,21 @@ def check_unlisted_copy_does_not_stay(step: Step) -> None:
         for _, new, entry, _ in _iter_comparisons(step):
             if new and not entry:
                 require(new.id in freed, "INV-1", "{} is missing, and stays", new)
+
+
+@on_protocol(Tick)
+def check_unlisted_copy_does_not_outlast_its_batch(step: Step) -> None:
+    """INV-1: the same holds for each later batch of an inventory that takes several steps."""
+    before, after = step.before, step.after
+    for name, comparison in before.inventories.comparing.items():
+        latest = after.meta.term, after.membership.numbers.get(name, 0)
+        if (comparison.term, comparison.number) != latest or not after.nodes[name].alive:
+            continue
+        listed = {entry.copy for part in comparison.parts for entry in part}
+        rest = after.inventories.comparing.get(name)
+        for copy in list_copies_at(after, name):
+            is_compared = comparison.after < copy.id and (rest is None or copy.id <= rest.after)
+            require(copy.id in listed or not is_compared, "INV-1", "{} is missing, and stays", copy)
 
 
 @on_inventory()

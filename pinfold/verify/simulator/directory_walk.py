@@ -22,7 +22,7 @@ from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.probes import explained_by
 from pinfold.verify.simulator.recovery_drill import RecoveryDrill
 from pinfold.verify.simulator.runs import overlap_runs
-from pinfold.verify.simulator.swarm import has_runs
+from pinfold.verify.simulator.swarm import has_runs, has_stalls
 from pinfold.verify.simulator.walk_clients import RandomClients
 from pinfold.verify.simulator.walk_nodes import RandomNodes
 from pinfold.verify.simulator.walker import Walker
@@ -81,6 +81,8 @@ class DirectoryWalk(Walker):
                 action()
                 if rng.one_in(40):
                     self._play_episode()
+            if has_stalls(self._world.shape.seed) and not self.state.halted:
+                self._nodes.stall()
             if not self.state.halted:
                 if rng.one_in(4):
                     self._drill_recovery()

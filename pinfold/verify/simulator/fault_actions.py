@@ -416,8 +416,10 @@ def stall_node(run: Run, node: int) -> None:
         if directory is None or due is None or world.now >= until_ms:
             world.resume(process)
             return
-        if due - directory.state.meta.clock_ms <= SLOW_MS:
-            slow_down_commits(run, 1)  # or the pass would take no time
+        is_imminent = due - directory.state.meta.clock_ms <= SLOW_MS
+        if is_imminent and world.commit_ms == world.shape.commit_ms:
+            # Otherwise the pass would take no time.
+            slow_down_commits(run, FAULT_DURATIONS_MS.index(1_500))
         world.after(STALL_POLL_MS, resume_once_expired)
 
     world.pause(process)

@@ -6,6 +6,7 @@ from typing import Final
 
 from pinfold.core import reports
 from pinfold.core.directory.state import Copy, Group, Node
+from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import FREEING, INCOMING, WRITING, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.reports import Condition, InventoryEntry, Part
@@ -181,6 +182,26 @@ class RandomNodes:
         if not node.alive:
             self._register_new_process(node)
         self._send_inventory(self._walk.state.nodes.get(node.name, node))
+
+    def stall(self) -> None:
+        """Let the fullest node's lease expire, and the same process return a few ticks later."""
+        walk = self._walk
+        nodes = walk.list_live_nodes()
+        if not nodes:
+            return
+        node = max(nodes, key=lambda each: len(walk.list_copies(each.name)))
+        while walk.state.nodes[node.name].alive and not walk.state.halted:
+            walk.now += walk.config.node_lease_ms // 2
+            for other in walk.list_live_nodes():
+                if other.name != node.name:
+                    walk.step(reports.Heartbeat(*walk.stamp(other)))
+            walk.step(Tick())
+        for _ in range(self._rng.random_below(2)):
+            walk.step(Tick())
+        walk.step(self._make_registration(node))
+        self._send_inventory(walk.state.nodes.get(node.name, node))
+        while walk.state.inventories.comparing and not walk.state.halted:
+            walk.step(Tick())
 
     def _make_registration(self, node: Node) -> reports.Register:
         return reports.Register(
