@@ -23,12 +23,14 @@ from pinfold.cli.common import (
 )
 from pinfold.cli.data import describe_group
 from pinfold.cli.node_names import find_node_lines, resolve_node_name
-from pinfold.cli.problems import describe_purge_wait
+from pinfold.cli.problems import abbreviate_names, describe_drain_wait, describe_purge_wait
+from pinfold.client.cells.labels import split_node_name
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
+from pinfold.loops.logs import escape_unprintable
 from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(
@@ -275,7 +277,8 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
     if skipped:
         summary += f", except on the disk of {', '.join(skipped)}"
     remedies = [
-        f"{node} runs without its disk: wipe that, or start the node with it and purge again"
+        f"{node}: start it with its disk and purge again, or stop it, wipe its disk and run "
+        f"`pinfold drain {node} --forget`"
         for node in skipped
     ]
     cli.print_result({**document, "skipped_disks": skipped}, lambda: [summary, *remedies])
@@ -368,8 +371,8 @@ def run_drain_command(
 ) -> None:
     """Move all groups off a node.
 
-    No new groups are placed on a draining node. The default node is node.name. Purges stop waiting
-    for a node that is drained while it is unreachable.
+    No new groups are placed on a draining node. The default node is node.name. Purges and other
+    drains stop waiting for a node that is drained while it is unreachable.
     """
     node = node or cli.config.settings.node.name
     if not node:
@@ -390,6 +393,8 @@ def run_drain_command(
         )
         if forget and any(line.draining for line in _fetch_node_lines(conn, name)):
             raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
+        if not (off or forget):
+            _warn_if_last_node(conn, name)
         if stall:
             outcome = _wait_while_drain_advances(
                 cli, conn, name, accepted.copies, started_ms, stall
@@ -400,6 +405,26 @@ def run_drain_command(
     cli.print_result(document, lambda: [f"{node} {outcome}, {accepted.copies} copies at the start"])
 
 
+def _warn_if_last_node(conn: CliConnection, node: NodeName) -> None:
+    """Warn on stderr, also with --json, if no other node of the cell can take the groups now."""
+    try:
+        report = conn.fetch_status()
+    except CallFailed:  # a node's key may not use `status`, and the drain has begun in any case
+        return
+    for line in find_node_lines(report, node):
+        cell, _ = split_node_name(line.node)
+        in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
+        others = [each for each in in_cell if not (each.draining or each.store)]
+        if not line.alive or any(each.alive for each in others):
+            continue
+        outcome = "the drain evicts the groups that no shared store takes"
+        if others:
+            names = abbreviate_names([each.node for each in others])
+            outcome = f"unless {names} returns within directory.absent_limit, {outcome}"
+        warning = f"warning: {line.node} was the last node in service: {outcome}"
+        click.echo(escape_unprintable(warning), err=True)
+
+
 @_explain_lost_contact("drain")
 def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeLine]:
     return find_node_lines(conn.fetch_status(), node)
@@ -407,7 +432,9 @@ def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeL
 
 @_explain_lost_contact("drain")
 def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> str:
-    def format_progress(_last: answers.Awaited) -> str:
+    def format_progress(last: answers.Awaited) -> str:
+        if last.missing_nodes:
+            return f"{node} is still draining, and {describe_drain_wait(last.missing_nodes)}"
         try:
             lines = _fetch_node_lines(conn, node)
         except CallFailed as failed:
@@ -432,11 +459,13 @@ def _wait_while_drain_advances(
     stalled_ms = started_ms + stall_ms
     query = commands.Await(conn.config.client, "", "drained", node=node)
     step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
+    awaited_nodes: tuple[NodeName, ...] = ()
     while monotonic_ms() < min(deadline_ms, stalled_ms):
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
                 return awaited.outcome
+            awaited_nodes = awaited.missing_nodes
             copies = _count_copies_left(conn, node, step_ms)
             if copies < left:
                 left = copies
@@ -445,7 +474,10 @@ def _wait_while_drain_advances(
             if failed.refusal.reason not in ("DeadlineReached", "Unreachable"):
                 raise
             time.sleep(POLL_MS / 1_000)
-    raise make_refusal("NodeNotReady", f"{node} is still draining: {left} copies are left")
+    message = f"{node} is still draining: {left} copies are left"
+    if awaited_nodes:
+        message += f". It {describe_drain_wait(awaited_nodes)}"
+    raise make_refusal("NodeNotReady", message)
 
 
 def _count_copies_left(conn: CliConnection, node: NodeName, timeout_ms: int) -> int:

@@ -1,4 +1,4 @@
-"""A cluster's problems, as `pinfold status` and `pinfold top` report them."""
+"""A cluster's problems, as `pinfold status`, `top` and `doctor` report them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from attrs import evolve
 
+from pinfold.client.cells.labels import split_node_name
 from pinfold.core.answers import Awaited, NodeLine, PendingPurge, StatusReport
 from pinfold.core.ids import SLOT_BYTES, NodeName
 from pinfold.core.reports import Part
@@ -39,15 +40,22 @@ class _Urgency(IntEnum):
     SYMPTOM = auto()
     LINK = auto()
     CONSEQUENCE = auto()
+    NOTICE = auto()
 
 
-class _Problem(NamedTuple):
+class Problem(NamedTuple):
     urgency: _Urgency
     subject: str
     """The node or cell that has the problem, or ""."""
     text: str
     kind: str = ""
     """What its variants have in common. By default, that is the text without its variable words."""
+    is_failure: bool = False
+    """Whether `doctor` fails for it, and does not only warn."""
+
+    @property
+    def is_outage(self) -> bool:
+        return self.urgency is _Urgency.CELL
 
 
 def get_cell_reports(report: StatusReport) -> Mapping[str, StatusReport | None]:
@@ -106,71 +114,107 @@ def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
         return f"waits for {purge.waiting_for}"
     first, *others = purge.missing_nodes
     if not others:
-        return f"waits for {first}: start it, or wipe its disk and run `pinfold drain {first}`"
+        command = f"pinfold drain {first} --forget"
+        return f"waits for {first}: start it, or wipe its disk and run `{command}`"
     names = abbreviate_names(purge.missing_nodes)
-    return f"waits for {names}: start each, or wipe its disk and run `pinfold drain NODE`"
+    return f"waits for {names}: start each, or wipe its disk and run `pinfold drain NODE --forget`"
+
+
+def describe_drain_wait(awaited_nodes: Sequence[str]) -> str:
+    names = abbreviate_names(awaited_nodes)
+    return f"waits for {names} to take its groups: start that, or drain it to have them evicted"
+
+
+def describe_problems_of_node(
+    report: StatusReport, line: NodeLine, counters: Iterable[str] | None
+) -> list[str]:
+    """Return a node's own problems, and those of its cell that name it."""
+    texts = [problem.text for problem in iter_node_problems(line, counters)]
+    cell_name, bare_name = split_node_name(line.node)
+    cell = get_cell_reports(report).get(cell_name) or report
+    links = list_broken_links(dict(cell.counters))
+    texts += [f"broken link: {link}" for link in links if f"node {bare_name} " in f"{link} "]
+    blocked = [purge for purge in report.purges if line.node in purge.missing_nodes]
+    return texts + list(map(_describe_purge, blocked))
+
+
+def _describe_purge(purge: PendingPurge) -> str:
+    selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
+    return f"the purge of {selection} {describe_purge_wait(purge)}"
 
 
 def describe_problems(report: StatusReport, samples: Samples) -> list[str]:
     """Return one line for each problem, the most urgent first. Repetitions are counted."""
-    problems = list(_iter_cluster_problems(report))
+    problems = list(iter_cluster_problems(report))
     for line in report.nodes:
-        if not (line.store or line.is_retired):
-            problems += _iter_node_problems(line, samples.get(f"{NODE}/{line.node}"))
-    by_kind: dict[str, list[_Problem]] = {}
-    for problem in sorted(problems, key=lambda each: each.urgency):
-        kind = problem.kind or _VARIABLE_WORD.sub("", problem.text)
-        by_kind.setdefault(kind, []).append(problem)
-    lines = [line for similar in by_kind.values() for line in _format_similar_problems(similar)]
+        problems += iter_node_problems(line, samples.get(f"{NODE}/{line.node}"))
+    lines = format_problems(problems)
     unhealthy = list_unhealthy(report, samples)
     return [f"unhealthy: {abbreviate_names(unhealthy)}", *lines] if unhealthy else lines
 
 
-def _iter_cluster_problems(report: StatusReport) -> Iterator[_Problem]:
+def format_problems(problems: Iterable[Problem]) -> list[str]:
+    by_kind: dict[str, list[Problem]] = {}
+    for problem in sorted(problems, key=lambda each: each.urgency):
+        kind = problem.kind or _VARIABLE_WORD.sub("", problem.text)
+        by_kind.setdefault(kind, []).append(problem)
+    return [line for similar in by_kind.values() for line in _format_similar_problems(similar)]
+
+
+def iter_cluster_problems(report: StatusReport) -> Iterator[Problem]:
     if report.trouble:
-        yield _Problem(_Urgency.CELL, "", f"no new groups: {report.trouble}")
+        yield Problem(_Urgency.CELL, "", f"no new groups: {report.trouble}")
     for subject in _list_cells_without_service(report):
-        yield _Problem(_Urgency.CELL, subject, NO_SERVICE)
+        yield Problem(_Urgency.CELL, subject, NO_SERVICE)
     for name, cell in get_cell_reports(report).items():
         subject = name and f"cell {name}"
         counters = dict(cell.counters) if cell else {}
         for link in list_broken_links(counters):
-            yield _Problem(_Urgency.LINK, subject, f"broken link: {link}", kind="link")
+            yield Problem(_Urgency.LINK, subject, f"broken link: {link}", kind="link")
         for warning in list_ignored_files(counters):
-            yield _Problem(_Urgency.SYMPTOM, subject, f"warning: {warning}")
+            yield Problem(_Urgency.SYMPTOM, subject, f"warning: {warning}")
     for purge in report.purges:
-        selection = " ".join(filter(None, (purge.tenant, purge.model, purge.revision)))
         wait = describe_purge_wait(purge)
-        yield _Problem(_Urgency.CONSEQUENCE, "", f"the purge of {selection} {wait}", kind=wait)
+        yield Problem(_Urgency.CONSEQUENCE, "", _describe_purge(purge), kind=wait)
     if report.under_replicated:
         text = f"{report.under_replicated} groups have fewer copies than requested"
-        yield _Problem(_Urgency.CONSEQUENCE, "", text)
+        yield Problem(_Urgency.CONSEQUENCE, "", text)
 
 
-def _iter_node_problems(line: NodeLine, counters: ProcessCounters | None) -> Iterator[_Problem]:
+def iter_node_problems(line: NodeLine, counters: Iterable[str] | None) -> Iterator[Problem]:
+    """Yield a node's problems. `counters` is None if the node has not responded."""
+    if line.store or line.is_retired:
+        return
     node = line.node
     if not line.alive:
         cause = "stopped without a finished drain" if line.stopped else "lease expired"
-        yield _Problem(_Urgency.ABSENCE, node, f"{cause}: start it, or drain it")
+        yield Problem(_Urgency.ABSENCE, node, f"{cause}: start it, or drain it")
     elif counters is None:
-        yield _Problem(_Urgency.ABSENCE, node, "not responding, but its lease has not expired")
+        text = "not responding, but its lease has not expired"
+        yield Problem(_Urgency.ABSENCE, node, text, is_failure=True)
     elif not (line.ready or line.symptoms):
-        yield _Problem(_Urgency.ABSENCE, node, "not ready: it is joining or shutting down")
+        yield Problem(_Urgency.ABSENCE, node, "not ready: it is joining or shutting down")
     for symptom in line.symptoms:
         kind = "peer" if symptom.part is Part.PEER else ""
-        yield _Problem(_Urgency.SYMPTOM, node, symptom.detail, kind)
+        yield Problem(_Urgency.SYMPTOM, node, symptom.detail, kind, is_failure=True)
     for text in list_node_problems(counters or ()):
-        yield _Problem(_Urgency.SYMPTOM, node, text)
+        yield Problem(_Urgency.SYMPTOM, node, text, is_failure=True)
     for fill in line.tiers:
         if fill.short:
             size = format_rounded_size(fill.short * SLOT_BYTES)
             text = f"the {fill.tier.name} disk is {size} short of its configured capacity"
-            yield _Problem(_Urgency.SYMPTOM, node, text)
+            yield Problem(_Urgency.SYMPTOM, node, text)
     for operation in line.stuck:
-        yield _Problem(_Urgency.CONSEQUENCE, node, f"stuck: {operation}")
+        yield Problem(_Urgency.CONSEQUENCE, node, f"stuck: {operation}")
+    if line.awaited_nodes:
+        text = f"its drain {describe_drain_wait(line.awaited_nodes)}"
+        yield Problem(_Urgency.CONSEQUENCE, node, text)
+    if line.alive and line.draining and not line.copies:
+        text = "drained, but running: stop it, or run `pinfold drain NODE --off`"
+        yield Problem(_Urgency.NOTICE, node, text)
 
 
-def _format_similar_problems(problems: Sequence[_Problem]) -> list[str]:
+def _format_similar_problems(problems: Sequence[Problem]) -> list[str]:
     texts = list(dict.fromkeys(each.text for each in problems))
     if len(texts) > VARIANTS_MAX:
         return [_format_problem(problems, f"{texts[0]} (and {len(problems) - 1} similar)")]
@@ -179,7 +223,7 @@ def _format_similar_problems(problems: Sequence[_Problem]) -> list[str]:
     ]
 
 
-def _format_problem(problems: Iterable[_Problem], text: str) -> str:
+def _format_problem(problems: Iterable[Problem], text: str) -> str:
     subjects = list(dict.fromkeys(each.subject for each in problems if each.subject))
     return f"{abbreviate_names(subjects)}: {text}" if subjects else text
 

@@ -112,9 +112,11 @@ def _purge_running_cell(cli: CliContext) -> list[str]:
             for purge in [conn.send_command(commands.Purge(each, "")) for each in tenants]:
                 skipped.update(wait_for_purge(cli, conn, purge).skipped_disks)
             tenants = _list_some_tenants(conn)
+    running = {line.node for line in nodes if line.alive}
+    down = skipped.union(line.node for line in nodes) - running
     return [
-        *(f"erase the disk of {line.node}, which is down" for line in nodes if not line.alive),
-        *(f"erase the disk of {node}, which runs without it" for node in sorted(skipped)),
+        *(f"erase the disk of {node}, which is down" for node in sorted(down)),
+        *(f"erase the disk of {node}, which runs without it" for node in sorted(skipped & running)),
         "stop the cell's servers, and repeat this command before you reuse the cell's name",
     ]
 

@@ -33,6 +33,7 @@ from pinfold.cli.node_names import find_node_lines, resolve_node_name
 from pinfold.cli.problems import (
     add_problems,
     describe_problems,
+    describe_problems_of_node,
     get_cell_reports,
     list_silent_nodes,
     list_unhealthy,
@@ -207,6 +208,7 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
                 if (found := list_node_problems(gauges.get(f"{NODE}/{line.node}", {})))
             }
             summary["node_problems"] = problems
+            summary["problems"] = describe_problems(report, gauges)
             summary["unhealthy"] = unhealthy = list_unhealthy(report, gauges)
             cli.print_result(
                 to_json_value(report) | summary,
@@ -221,11 +223,27 @@ def run_status_command(cli: CliContext, node: str, during: int, raw: bool, check
             if check and (unhealthy or summary["broken_links"]):
                 click.get_current_context().exit(1)
             return
-        address = _find_node(report, resolve_node_name(cli, conn, node)).address
-        node_status: requests.NodeStatus = conn.call(
-            calls.AskNode(address, requests.NodeStat(Peer(""), ""))
+        _show_node(cli, conn, report, _find_node(report, resolve_node_name(cli, conn, node)))
+
+
+def _show_node(
+    cli: CliContext, conn: CliConnection, report: answers.StatusReport, line: answers.NodeLine
+) -> None:
+    """Print a node's problems and status. If it does not respond, add its problems to the error."""
+    try:
+        status: requests.NodeStatus = conn.call(
+            calls.AskNode(line.address, requests.NodeStat(Peer(""), ""))
         )
-    cli.print_result(node_status, lambda: _format_node_status(node_status, address))
+    except CallFailed as error:
+        for text in describe_problems_of_node(report, line, None) or ["drained and stopped"]:
+            error.add_note(f"{line.node}: {text}")
+        raise
+    problems = describe_problems_of_node(report, line, dict(status.counters))
+    lines = [f"{line.node}: {text}" for text in problems]
+    cli.print_result(
+        to_json_value(status) | {"problems": problems},
+        lambda: lines + _format_node_status(status, line.address),
+    )
 
 
 def _find_node(report: answers.StatusReport, name: str) -> answers.NodeLine:

@@ -79,11 +79,12 @@ def test_engine_host_needs_no_server_library():
     ("node", "problems"),
     [
         (OLD_NODE, ""),
-        (ProbedNode(evolve(LINE, alive=False)), "warn directory"),
-        (ProbedNode(evolve(LINE, ready=False)), "warn directory"),
+        (ProbedNode(evolve(LINE, alive=False)), "warn directory, warn node"),
+        (ProbedNode(evolve(LINE, ready=False)), "warn directory, warn node"),
         (ProbedNode(evolve(DRAINED, stuck=("a read",))), ""),
-        (ProbedNode(evolve(DRAINED, missing=True)), "warn directory"),
-        (ProbedNode(evolve(DRAINED, draining=False)), "warn directory"),  # as 0.7 reports a stop
+        (ProbedNode(evolve(DRAINED, missing=True)), "warn directory, warn node"),
+        # This is how 0.7 reports a stop.
+        (ProbedNode(evolve(DRAINED, draining=False)), "warn directory, warn node"),
         (ProbedNode(evolve(LINE, stuck=("a read",))), "warn node"),
         (ProbedNode(LINE, frozenset(make_problem_counters(["no socket"]))), "fail node"),
         (ProbedNode(LINE, connect_failure="refused"), "fail node"),
@@ -97,8 +98,8 @@ def test_each_node_problem_has_its_verdict(node, problems):
     ("outcome", "problems"),
     [
         (ReportedCell(()), "fail directory"),
-        (ReportedCell((ProbedNode(evolve(LINE, draining=True)),)), "fail directory"),
-        (ReportedCell((ProbedNode(evolve(LINE, ready=False)),)), "fail directory"),
+        (ReportedCell((ProbedNode(evolve(LINE, draining=True)),)), "fail directory, warn node"),
+        (ReportedCell((ProbedNode(evolve(LINE, ready=False)),)), "fail directory, warn node"),
         (ReportedCell((), trouble="full"), "fail groups"),
         (ReportedCell((NODE,), trouble="full"), "fail groups"),
         (ReportedCell((NODE,), is_elected=True), "warn standby"),

@@ -1,12 +1,17 @@
 """Checks, metrics and purges while a node or its disk is absent."""
 
+import re
+import shutil
+from pathlib import Path
+
 import pytest
 
 import pinfold
 from pinfold.cli.calls import CliConnection
 from pinfold.metrics import METRICS
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.live_folders import read_files
-from tests.support.processes import make_cli_runner, make_small_cluster
+from tests.support.processes import FAST, make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
@@ -15,6 +20,10 @@ pytestmark = pytest.mark.processes
 def make_site_cli(capfd, cluster):
     flags = f"--config={cluster.config_file}", f"--endpoints=main={cluster.endpoint}"
     return make_cli_runner(capfd, flags)
+
+
+def make_pair_without_a_store(values=()):
+    return LocalCluster(ClusterOptions(("n1", "n2"), values=FAST | dict(values), stores=()))
 
 
 def read_gauge(cluster, name, *labels):
@@ -54,7 +63,7 @@ def test_checks_and_metrics_follow_a_shrinking_fleet(capfd):
 def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
     with make_small_cluster("n1", "n2", directory__store=store, directory__scan="500ms") as cluster:
         cli = make_site_cli(capfd, cluster)
-        remedy = "waits for main/n2: start it, or wipe its disk and run `pinfold drain main/n2`"
+        remedy = "for main/n2: start it, or wipe its disk and run `pinfold drain main/n2 --forget`"
         cluster.terminate("n2")
         wait_until(lambda: remedy in cli("evict", "--tenant=t", "--timeout=500ms", code=None).err)
         age = read_gauge(cluster, "oldest_purge_seconds")
@@ -64,10 +73,73 @@ def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
         cluster.restart("directory")
         cluster.wait_ready(["n1"])
         assert remedy in cli("status", "--check", code=1).out
+        assert "warn  cell            cell main: the purge of t waits for n2" in cli("doctor").out
         assert read_gauge(cluster, "oldest_purge_seconds") > 0
         cli("drain", "main/n2")
         wait_until(lambda: read_gauge(cluster, "oldest_purge_seconds") == 0)
         assert cli("status", "--json").data["purges"] == []
+        assert cli("evict", "--tenant=t", "--json").data["skipped_disks"] == ["main/n2"]
+
+
+def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
+    keys = [pinfold.Key("t", "m", "1", pinfold.Layout(), name, 1) for name in "abc"]
+    with (
+        make_pair_without_a_store() as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        cli = make_site_cli(capfd, cluster)
+
+        def expect_in_each_command(text, doctor_code):
+            wait_until(lambda: text in cli("status").out)
+            assert text in cli("status", "--node=n1").out
+            assert text.replace("main/", "") in cli("doctor", code=doctor_code).out
+
+        cache.put_many([(key, [b"KV"]) for key in keys], node="n1")
+        cluster.terminate("n2")
+        wait_until(lambda: "main/n2      stopped" in cli("status").out)
+        assert "stopped without a finished drain" in cli("status", "--node=n2", code=4).err
+        assert "last node in service: unless main/n2 returns" in cli("drain", "n1").err
+        expect_in_each_command("main/n1: its drain waits for main/n2", doctor_code=1)
+        for limit in "--timeout=1s", "--stall=1s":
+            drain = "drain", "n1", "--wait", limit
+            wait_until(lambda drain=drain: "waits for main/n2" in cli(*drain, code=None).err)
+        cluster.restart("n2")
+        assert "warning" not in cli("drain", "n1", "--wait").err
+        assert [bytes(cache.get_cache(key).data[0]) for key in keys] == [b"KV"] * 3
+        expect_in_each_command("main/n1: drained, but running", doctor_code=0)
+        cli("status", "--check")
+        assert "last node in service: the drain evicts" in cli("drain", "n2", "--wait").err
+
+
+def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
+    guide = (Path(__file__).parents[2] / "docs/operations/recovery.md").read_text()
+    recipe = guide.partition("## Spot and autoscaled hosts")[2].partition("\n## ")[0]
+    on_start, on_notice, when_gone = re.findall(r"^\|.*?\| `pinfold (.+?)`", recipe, re.MULTILINE)
+    key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
+    with (
+        make_pair_without_a_store({"node.ephemeral": "true"}) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        cli = make_site_cli(capfd, cluster)
+
+        def run_hook(command, **options):
+            return cli(*command.replace("NODE", "n1").split(), **options)
+
+        def lose_host():
+            cluster.terminate("n1")
+            shutil.rmtree(cluster.data / "n1")
+
+        cache.put_cache(key, [b"KV"], node="n1")
+        run_hook(on_notice)
+        lose_host()
+        cluster.restart("n1")
+        run_hook(on_start)
+        assert bytes(cache.get_cache(key).data[0]) == b"KV"
+        assert "2 nodes in service" in cli("status").out
+        lose_host()  # without a notice
+        wait_until(lambda: "n1 forgotten" in run_hook(when_gone, code=None).out)
+        cli("status", "--check")
+        assert cli("evict", "--tenant=t").out == "t  purged\n"
 
 
 def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):

@@ -10,7 +10,7 @@ from attrs import frozen
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure, label_with_cell
 from pinfold.cli.doctor.nodes import ProbedNode, judge_node, probe_node
 from pinfold.cli.doctor.roles import read_role
-from pinfold.cli.problems import NO_SERVICE
+from pinfold.cli.problems import NO_SERVICE, format_problems, iter_cluster_problems
 from pinfold.core.answers import StatusReport
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
@@ -44,6 +44,8 @@ class ReportedCell:
     """Why new groups are refused, or ""."""
     is_for_client: bool = False
     """Whether a client key asked, which gets no counters from nodes."""
+    warnings: tuple[str, ...] = ()
+    """The problems of the cell as a whole that leave it in service."""
 
 
 @frozen
@@ -134,7 +136,9 @@ def _probe_directory(endpoints: tuple[str, ...], key_file: str, timeout_ms: int)
     # One after the other, the timeouts of many unreachable nodes would add up to minutes.
     with ThreadPoolExecutor(PARALLEL_PROBES_MAX) as pool:
         nodes = tuple(pool.map(lambda line: probe_node(line, key, 2 * timeout_ms), lines))
+    problems = [each for each in iter_cluster_problems(report) if not each.is_outage]
     return ReportedCell(
+        warnings=tuple(format_problems(problems)),
         standbys=_probe_standbys(report),
         nodes=nodes,
         is_elected=any(name.startswith("etcd.leader.") for name, _ in report.counters),
@@ -186,6 +190,7 @@ def _judge_reported_cell(cell: ReportedCell, endpoint: str, settings: Settings) 
         findings.append(Finding("standby", WARN, "no standby is ready: start another directory"))
     if cell.trouble:
         findings.append(Finding("groups", FAIL, f"new groups are refused: {cell.trouble}"))
+    findings += [Finding("cell", WARN, text) for text in cell.warnings]
     can_fail_over = cell.is_elected or bool(cell.standbys)
     for node in nodes:
         findings += judge_node(

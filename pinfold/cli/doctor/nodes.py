@@ -5,9 +5,9 @@ from __future__ import annotations
 from attrs import frozen
 
 from pinfold.cli.doctor.findings import FAIL, WARN, Finding
+from pinfold.cli.problems import format_problems, iter_node_problems
 from pinfold.core.answers import NodeLine
 from pinfold.core.errors import WorldError
-from pinfold.loops.node_problems import list_node_problems
 from pinfold.transport.keys import KeyPair
 
 
@@ -39,10 +39,8 @@ def probe_node(line: NodeLine, key: KeyPair | None, timeout_ms: int) -> ProbedNo
 def judge_node(node: ProbedNode, *, needs_standbys: bool, has_stream_port: bool) -> list[Finding]:
     """Return a finding for each problem. `has_stream_port` is whether the settings choose one."""
     name = node.line.node
-    findings = _judge_reported_health(node.line)
+    findings = _judge_reported_health(node)
     if node.counters is not None:
-        problems = list_node_problems(node.counters)
-        findings += [Finding("node", FAIL, f"{name}: {each}") for each in problems]
         if needs_standbys and "process.learns_standbys" not in node.counters:
             message = f"{name} is too old to learn the standbys: make sure that it has --standbys"
             findings.append(Finding("node", WARN, message))
@@ -59,13 +57,10 @@ def judge_node(node: ProbedNode, *, needs_standbys: bool, has_stream_port: bool)
     return findings
 
 
-def _judge_reported_health(line: NodeLine) -> list[Finding]:
-    findings = []
-    if any(fill.short for fill in line.tiers):
-        message = f"the disk of {line.node} has less space than configured (`pinfold status`)"
-        findings.append(Finding("node", WARN, message))
-    if line.stuck:
-        message = f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)"
-        findings.append(Finding("node", WARN, message))
-    findings += [Finding("node", FAIL, f"{line.node}: {each.detail}") for each in line.symptoms]
-    return findings
+def _judge_reported_health(node: ProbedNode) -> list[Finding]:
+    # A node that does not respond has a finding of its own, with the cause.
+    problems = list(iter_node_problems(node.line, node.counters or ()))
+    failures = format_problems(each for each in problems if each.is_failure)
+    warnings = format_problems(each for each in problems if not each.is_failure)
+    findings = [Finding("node", FAIL, text) for text in failures]
+    return findings + [Finding("node", WARN, text) for text in warnings]
