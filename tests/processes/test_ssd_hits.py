@@ -120,6 +120,23 @@ def test_reader_of_a_stalled_disk_asks_the_node_in_the_remaining_time(cluster, c
     assert 0.75 * TIMEOUT_MS <= timeouts_ms[-1] <= TIMEOUT_MS - 20
 
 
+def test_reader_falls_back_to_the_disk_of_a_stopping_node(cluster, cache, monkeypatch):
+    node = cluster.nodes["n1"]
+    advance = PromotionWait.advance
+
+    def stop_node_and_advance(wait):
+        monkeypatch.setattr(PromotionWait, "advance", advance)
+        node.process.terminate()
+        advance(wait)
+
+    keys = store_run(cache, "ssd") + store_run(cache, "ssd")
+    monkeypatch.setattr(PromotionWait, "advance", stop_node_and_advance)
+    with hold_promotions(cluster, cache, keys, RequestBatch, "iter_rounds"):
+        loaded = [list(map(bytes, got.data)) for got in cache.load_prefix(keys)]
+    assert loaded == list(map(make_blocks, keys))
+    wait_until(lambda: node.exit_code == 0)
+
+
 @pytest.mark.server_warns("storage I/O failed")
 def test_damaged_file_gives_a_waiting_reader_no_wrong_byte(cluster, cache):
     keys = store_run(cache, "ssd")

@@ -145,6 +145,8 @@ class NodeLoop:
         self.machine = machine
         self.log = log
         self.stats = NodeStats()
+        self.may_have_readers: Callable[[], bool] = bool
+        """Whether a stop should wait for readers that have not sent their requests yet."""
         self._flow_control = flow_control
         self._is_verbose = log.is_enabled("debug")
         self._streams = streams
@@ -309,11 +311,8 @@ class NodeLoop:
             if self._limits.stop_ms:
                 self.step(events.EndAsked())
             self._flush_outputs()
-        if (
-            not is_flush_complete(state)
-            and not state.fenced
-            and self.now() < self._stop_deadline_ms
-        ):
+        is_needed = not is_flush_complete(state) or self.may_have_readers()
+        if is_needed and not state.fenced and self.now() < self._stop_deadline_ms:
             return None
         unflushed = len(list_memory_only_copies(state))
         if unflushed:

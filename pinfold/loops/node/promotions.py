@@ -4,10 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from typing import Final
 
-from pinfold.backends.tiers.promotion_list import RUNS_MAX
+from pinfold.backends.tiers.promotion_list import RUNS_MAX, PromotionList
 from pinfold.core.ids import GroupId, Tier
 from pinfold.core.node.state import NodeState
+from pinfold.system.clock import monotonic
+
+FALLBACK_S: Final = 2.0
+"""How long a stopping node still serves the readers that were waiting for a promotion."""
+
+
+class PromotionListing:
+    """Keeps the list in a node's shared memory up to date."""
+
+    def __init__(self) -> None:
+        self._listed_s = float("-inf")
+
+    def update(self, shared: PromotionList, state: NodeState) -> None:
+        runs = list(iter_arriving_runs(state))
+        if runs:
+            self._listed_s = monotonic()
+        # A stopping node sends its readers to the disk, while it can still serve them.
+        shared.publish(runs if state.flush_queue is None else ())
+
+    def may_have_readers(self) -> bool:
+        return monotonic() - self._listed_s < FALLBACK_S
 
 
 def iter_arriving_runs(state: NodeState) -> Iterator[tuple[GroupId, int]]:
@@ -15,7 +37,7 @@ def iter_arriving_runs(state: NodeState) -> Iterator[tuple[GroupId, int]]:
     moves = state.moves.values()
     arriving = [move.copy for move in moves if (move.source, move.target) == (Tier.SSD, Tier.DRAM)]
     # In a full DRAM, the queue waits for writes to the disk, which no read should do.
-    if len(arriving) == len(moves) and not state.admission_queue:
+    if len(arriving) == len(moves) and not state.admission_queue and state.flush_queue is None:
         queued = islice(state.promotions.items(), RUNS_MAX)
         arriving += [copy for copy, (target, _) in queued if target is Tier.DRAM]
     for copy in map(state.copies.get, dict.fromkeys(arriving)):
