@@ -17,7 +17,7 @@ SHORT_TOKENS: Final = 2_048
 MATRICES_PER_LAYER: Final = 10
 """A usual layer's active weights, in squares of the hidden size."""
 MASKED_ATTENTION_FACTOR: Final = 1.2
-MASK_ENTRY_COST: Final = 180
+MASK_ENTRY_COST: Final = 450
 
 
 def is_prefix_worth_using(config: Any, layers: CacheFormat, prefix: int, total: int) -> bool:
