@@ -7,7 +7,7 @@ full_cache      loads alone and engines on a full cache, against Redis, Mooncake
 loads           plain TCP loads in calls of two sizes, and their server's CPU time, against Redis
                 and the last release
 ssd_rate        the SSD tier's writes and cold reads, against fio with direct I/O
-growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
+growth          a directory with 1,000 and with 200,000 runs (--quick: 20,000)
 
 These run only if named:
 

@@ -2,25 +2,32 @@
 
     python -m benchmarks.failover [--groups 100000] [--rounds 5]
 
-The cluster has three etcd members, two directories and two nodes, with authentication on. Most
-groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts
-them. Exits with 1 if a guarantee is violated.
+The cluster has three etcd members, two directories and two nodes, with authentication on. One
+node has `--groups` runs of 32 chunks, with metadata but no bytes: its disk scan reports them, and
+the directory adopts them. The other takes the puts. Exits with 1 if a guarantee is violated, or if
+the large node's stall or restart causes a failover.
 """
 
 import argparse
 import os
 import statistics
+import struct
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from hashlib import sha256
+from hashlib import sha256, shake_128
 from itertools import count, pairwise
 from pathlib import Path
 from threading import Event
 
+from benchmarks.engine_load import read_proc_field
 from pinfold import CallFailed, Key, Layout
+from pinfold.backends.tier import Found
+from pinfold.core.commands import Spec
+from pinfold.core.ids import CopyId, Tier, group_id
+from pinfold.core.runs import MANIFEST_BYTES, RECOMMENDED_RUN, make_run_spec
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.processes.probe import NoAnswer
 from pinfold.testing import ChaosCluster
@@ -28,6 +35,7 @@ from pinfold.verify.history.record import Recorder
 
 BLOCK = bytes(range(256)) * 16
 TIMEOUT_MS = 300_000
+LARGE_NODE = "n1"
 
 
 def make_cache_key(name):
@@ -51,7 +59,8 @@ class BackgroundLoad:
     Both run until the `with` block ends.
     """
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, node=""):
+        self.node = node
         self.cluster = cluster
         self.recorder = Recorder(time.monotonic_ns)
         self.stop = Event()
@@ -63,7 +72,9 @@ class BackgroundLoad:
         self.failed_reads = 0
 
     def __enter__(self):
-        self.writer.put_cache(make_cache_key("read"), [BLOCK], keep_pin=True, timeout_ms=TIMEOUT_MS)
+        self.writer.put_cache(
+            make_cache_key("read"), [BLOCK], node=self.node, keep_pin=True, timeout_ms=TIMEOUT_MS
+        )
         self.reader.get_cache(make_cache_key("read"), timeout_ms=TIMEOUT_MS)
         self.pool = ThreadPoolExecutor(2)
         self.futures = [self.pool.submit(self._write_loop), self.pool.submit(self._read_loop)]
@@ -84,7 +95,7 @@ class BackgroundLoad:
             started = time.monotonic()
             keep_pin = len(self.puts) % 20 == 0
             with suppress(CallFailed):
-                self.writer.put_cache(key, [BLOCK], keep_pin=keep_pin)
+                self.writer.put_cache(key, [BLOCK], node=self.node, keep_pin=keep_pin)
                 self.puts.append((started, time.monotonic()))
                 self.pinned += [key] * keep_pin
 
@@ -173,19 +184,17 @@ def fail_etcd_member(cluster, load, fault, member):
 
 
 class PrepopulatedCluster(ChaosCluster):
-    """A cluster whose nodes report `groups` synthetic groups in total when they start."""
+    """A cluster whose large node reports `groups` synthetic runs when it starts."""
 
     groups = 0
 
     def _build_base_command(self, member):
-        share = self.groups // len(self.nodes)
-        if member.name not in self.nodes:
+        if member.name != LARGE_NODE:
             return super()._build_base_command(member)
-        first = share * list(self.nodes).index(member.name)
         return [
             sys.executable,
             "-c",
-            f"import benchmarks.failover as m; m.run_node_with_synthetic_groups({first}, {share})",
+            f"import benchmarks.failover as m; m.run_node_with_synthetic_runs({self.groups})",
         ]
 
     def wait_ready(self, names=(), timeout_ms=0):
@@ -203,26 +212,49 @@ class PrepopulatedCluster(ChaosCluster):
         super()._spawn(member)
 
 
-def run_node_with_synthetic_groups(first, share):
-    """Run a node whose disk scan also reports `share` synthetic groups, numbered after `first`."""
-    from pinfold.backends.tier import Found
+def make_synthetic_run(number: int) -> Found:
+    key = make_cache_key(number)
+    chunk = Spec(group_id(key), key, (len(BLOCK),))
+    digests = shake_128(chunk.group).digest(MANIFEST_BYTES * RECOMMENDED_RUN)
+    _, *later = struct.unpack(f"{MANIFEST_BYTES}s" * RECOMMENDED_RUN, digests)
+    spec = make_run_spec(chunk, (chunk.group, *later), digests)
+    return Found(CopyId(0, number, 0), spec, bytes(MANIFEST_BYTES), (0,) * RECOMMENDED_RUN)
+
+
+def run_node_with_synthetic_runs(runs: int) -> None:
+    """Run a node whose disk scan also reports synthetic runs."""
     from pinfold.cli import main
-    from pinfold.core.commands import Spec
-    from pinfold.core.ids import CopyId, Tier, group_id
     from pinfold.loops.node import NodeLoop
 
-    def recover_synthetic_groups(loop, ssd):
+    def recover_synthetic_runs(loop, ssd):
         ssd.scan(verify_bytes=False)
-        for number in range(first + 1, first + share + 1):
-            key = make_cache_key(number)
-            loop.step(
-                Found(
-                    CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), (0,)
-                ).event(Tier.SSD)
-            )
+        for number in range(1, runs + 1):
+            loop.step(make_synthetic_run(number).event(Tier.SSD))
 
-    NodeLoop._recover_disk = recover_synthetic_groups
+    NodeLoop._recover_disk = recover_synthetic_runs
     sys.exit(main())
+
+
+def time_node_return(cluster: ChaosCluster, fault: str) -> float:
+    """Apply `fault` to the large node until its lease ends. Return the seconds until it is back."""
+    await_standby(cluster)
+    getattr(cluster, fault)(LARGE_NODE)
+    cluster.wait_until(lambda: not cluster.status(TIMEOUT_MS).nodes[0].alive, TIMEOUT_MS)
+    started = time.monotonic()
+    cluster.heal()
+    cluster.wait_ready()
+    return time.monotonic() - started
+
+
+def count_terms(cluster: ChaosCluster) -> int:
+    logs = [member.log_file.read_text() for member in cluster.directories.values()]
+    return sum(log.count("term started") for log in logs)
+
+
+def describe_sizes(cluster: ChaosCluster) -> str:
+    resident_kib = read_proc_field(cluster.member(cluster.leader()).pid, "status", "VmRSS")
+    etcd_bytes = dict(cluster.status(TIMEOUT_MS).counters)["etcd.bytes.used"]
+    return f"leader {resident_kib >> 10:,} MiB, etcd {etcd_bytes >> 20:,} MiB"
 
 
 def read_cpu_s(pid):
@@ -279,12 +311,13 @@ def measure_full_cache_puts(seconds):
 
 
 def measure_failovers(options):
-    settings = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(
+    ssd_mib = 1_024 + options.groups * 5 // 32  # a run takes 132 KiB
+    settings = {"node.dram": "256MiB", "node.ssd": f"{ssd_mib}MiB", "node.scrub": "0"} | dict(
         each.split("=") for each in options.set
     )
     cluster = PrepopulatedCluster(
         ClusterOptions(
-            ("n1", "n2"),
+            (LARGE_NODE, "n2"),
             options.data,
             settings,
             (),
@@ -297,7 +330,14 @@ def measure_failovers(options):
     cluster.groups = options.groups
     with cluster:
         assert cluster.status(TIMEOUT_MS).groups >= options.groups
-        with BackgroundLoad(cluster) as load:
+        yield "Size at the start", describe_sizes(cluster)
+        with BackgroundLoad(cluster, "n2") as load:
+            terms = count_terms(cluster)
+            for event, fault in ("stall", "pause"), ("restart", "terminate"):
+                elapsed_s = time_node_return(cluster, fault)
+                yield f"The large node is ready after its {event}", f"{elapsed_s:.1f} s"
+            node_failovers = count_terms(cluster) - terms
+            yield "Size after those", describe_sizes(cluster)
             for fault in options.faults.split(","):
                 times = [time_failover(cluster, load, fault) for _ in range(options.rounds)]
                 result = f"median {statistics.median(times):.1f} s, worst {max(times):.1f} s"
@@ -306,7 +346,7 @@ def measure_failovers(options):
                 yield from measure_etcd_faults(cluster, load, options.outage)
         assert cluster.status(TIMEOUT_MS).groups >= options.groups + len(load.puts)
         yield "Workload", f"{len(load.puts):,} puts, {len(load.pinned)} pins, {load.reads:,} reads"
-        violations = load.count_violations()
+        violations = load.count_violations() | {"Failovers caused by the node": node_failovers}
         yield from violations.items()
     if any(violations.values()):
         sys.exit(f"a failover broke a guarantee: {violations}")
@@ -360,7 +400,7 @@ def main():
         print(f"| {name} | {value} |", flush=True)
         loads.append(os.getloadavg()[0])
     host = f"{os.cpu_count()} cores at a load average of {min(loads):.0f} to {max(loads):.0f}"
-    print(f"\n{options.groups:,} groups, {options.rounds} rounds per fault, all on {host}.")
+    print(f"\n{options.groups:,} runs, {options.rounds} rounds per fault, all on {host}.")
 
 
 if __name__ == "__main__":

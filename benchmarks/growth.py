@@ -1,6 +1,6 @@
 """CPU time of the directory's steps with few groups and with many.
 
-The setup is one node and one-block groups, with invariant checks and garbage collection off.
+The setup is one node and runs of 32 chunks, with invariant checks and garbage collection off.
 
 - `put`, `get`: all steps of one operation, in batches of 32.
 - `full`: the longest step, for each policy, while new groups evict old ones and the node frees them
@@ -10,6 +10,7 @@ The setup is one node and one-block groups, with invariant checks and garbage co
 - `event`: the longest step caused by an event of a session that pins every group, or of the node
   that stores every group, or by a scan of the groups.
 - `restart`: from opening the metadata store on disk until the directory can respond.
+- `stall`: the records that are rewritten if the node returns just after its lease has expired.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from benchmarks.bounds import check_ceiling
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, OPERATIONS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore
+from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core import commands as commands
 from pinfold.core import effects
 from pinfold.core.directory import Directory
@@ -36,7 +38,7 @@ from pinfold.core.directory.records.indexes import insert_sorted
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, GroupRecord
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import Key, Peer, SessionId, Tier, group_id
+from pinfold.core.ids import ChunkName, Key, Peer, SessionId, Tier, chunk_ids, group_id
 from pinfold.core.orders import Free
 from pinfold.core.reports import (
     Condition,
@@ -46,10 +48,13 @@ from pinfold.core.reports import (
     InventoryEntry,
     Register,
     Report,
+    Sealed,
 )
+from pinfold.core.runs import RECOMMENDED_RUN, make_run_spec
 
 ROWS = {
-    "bytes": "Memory per group, bytes",
+    "bytes": "Memory per run, bytes",
+    "record": "Stored record, bytes",
     "restart": "Restart, s",
     "put,": "Put, µs",
     "get,": "Pin and unpin, µs",
@@ -57,18 +62,25 @@ ROWS = {
     "full": "Longest step while evicting, ms",
     "query": "Longest query, ms",
     "event": "Longest step of a recovery, drain or scan, ms",
+    "stall": "Records rewritten after a short stall",
 }
 """Each row shows the largest of the measurements whose names have this prefix."""
-GROUP_BYTES_MAX = 2_400
+GROUP_BYTES_MAX = 9_000
+STALL_RECORDS_MAX = 512
 SLOWDOWN_MAX = 3
 FEW_GROUPS = 1_000
 BATCH = 32
-SLICE, SLICES = 512, 10
+SLICE, SLICES = 128, 10
 """The groups per timed repetition, and the number of repetitions.
 
 The fastest repetition is reported, because shared hosts add noise.
 """
 PART_SIZE = 4_096
+
+
+def list_chunk_names(first: Key) -> tuple[ChunkName, ...]:
+    later = [f"{first.prefix} {position}" for position in range(1, RECOMMENDED_RUN)]
+    return tuple([(prefix, first.tokens, first.root) for prefix in (first.prefix, *later)])
 
 
 class GrowthHarness(DirectoryHarness):
@@ -82,10 +94,12 @@ class GrowthHarness(DirectoryHarness):
         self.now = 0
         self.longest_s = 0.0
         self.churn = churn
-        self.directory.state.nodes[NODE].capacity = 2 * groups + SLICE
+        self.directory.state.nodes[NODE].capacity = (2 * groups + SLICE) * RECOMMENDED_RUN
+        self.directory.state.membership.links[NODE].run_slots = RECOMMENDED_RUN
+        self.group_writes = 0
         self.step = self.step_until_idle
         self.spec_count = 0
-        self.put_new_groups(groups, 256)
+        self.put_new_groups(groups)
 
     def step_until_idle(self, event: Any, _now: int = 0) -> Any:
         ready = first_ready = self.time_step(event)
@@ -106,6 +120,7 @@ class GrowthHarness(DirectoryHarness):
         started = thread_time()
         ready = self.directory.step(event, self.now)
         self.longest_s = max(self.longest_s, thread_time() - started)
+        self.group_writes += sum(table == effects.GROUPS for table, _, _ in ready.persist)
         return ready
 
     def measure_longest_step_ms(self, run: Callable[[], object]) -> float:
@@ -117,26 +132,35 @@ class GrowthHarness(DirectoryHarness):
     def make_specs(self, count: int) -> list[commands.Spec]:
         """Return the specs of `count` groups that have not been put yet."""
         first, self.spec_count = self.spec_count, self.spec_count + count
-        keys = [
-            Key("t", "m", "r", LAYOUT, f"growth {number}", 1)
-            for number in range(first, self.spec_count)
-        ]
-        return [commands.Spec(group_id(key), key, (4096,)) for key in keys]
+        specs = []
+        for number in range(first, self.spec_count):
+            key = Key("t", "m", "r", LAYOUT, f"growth {number}", 1)
+            members = chunk_ids(key, list_chunk_names(key))
+            chunk = commands.Spec(group_id(key), key, (4096,))
+            specs.append(make_run_spec(chunk, members, b"".join(members)))
+        return specs
+
+    def put(self, batch: int, specs: list[commands.Spec]) -> None:
+        for start in range(0, len(specs), batch):
+            runs = specs[start : start + batch]
+            puts = [commands.Create(spec, names=list_chunk_names(spec.key)) for spec in runs]
+            facts = [Sealed(created.copy, HASH) for created in self.send_command(puts)]
+            self.step(Report(NODE, self.incarnation, tuple(facts)), 0)
 
     def release_holds(self) -> None:
         holds = list(self.directory.state.holds)
         for start in range(0, len(holds), 256):
             self.send_command([commands.Unpin(hold) for hold in holds[start : start + 256]])
 
-    def put_new_groups(self, count: int, batch: int = BATCH) -> None:
+    def put_new_groups(self, count: int) -> None:
         """Put and unpin `count` new groups.
 
         With each batch, the clock advances by 1 ms and the node sends a heartbeat.
         """
-        for start in range(0, count, batch):
+        for start in range(0, count, BATCH):
             self.now += 1
             self.send_heartbeat()
-            self.put(batch, self.make_specs(min(batch, count - start)))
+            self.put(BATCH, self.make_specs(min(BATCH, count - start)))
             self.release_holds()
 
     def measure_operations_us(self) -> dict[str, float]:
@@ -167,7 +191,7 @@ class GrowthHarness(DirectoryHarness):
             self.directory.config, eviction=policy, high=high, low=high - 5
         )
         ranking.rebuild_ranks(state, self.directory.config)
-        state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH
+        state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH * RECOMMENDED_RUN
         before = state.counters.get("evictions", 0)
         self.put_new_groups(self.churn)
         assert state.counters["evictions"] > before
@@ -221,6 +245,22 @@ class GrowthHarness(DirectoryHarness):
     def expire_node_lease(self) -> None:
         self.send_heartbeat(last=True)
 
+    def count_writes_of_stall(self) -> int:
+        before = self.group_writes
+        while self.directory.state.nodes[NODE].alive:
+            self.now += 500
+            self.time_step(Tick())
+        self.rejoin_node()
+        assert self.directory.state.membership.links[NODE].ready
+        return self.group_writes - before
+
+    def measure_record_bytes(self) -> int:
+        state = self.directory.state
+        group = next(iter(state.groups.values()))
+        write = effects.GROUPS, group.id, GroupRecord(group, state.copies[group.id])
+        ((key, value),) = RecordCodec(RECORD_TYPES, versions=FORMAT).encode_writes([write]).items()
+        return len(key) + len(value or b"")
+
     def rejoin_node(self) -> None:
         """Register the node again and send its inventory."""
         state = self.directory.state
@@ -238,7 +278,15 @@ class GrowthHarness(DirectoryHarness):
         for part, part_entries in enumerate(parts):
             self.step(
                 Inventory(
-                    NODE, self.incarnation, 1, number, self.now, part, len(parts), part_entries
+                    NODE,
+                    self.incarnation,
+                    1,
+                    number,
+                    self.now,
+                    part,
+                    len(parts),
+                    part_entries,
+                    run_slots=RECOMMENDED_RUN,
                 ),
                 0,
             )
@@ -278,6 +326,8 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
         "bytes per group": round((read_resident_bytes() - before) / groups)
     }
     results["fill, ms"] = round(bench.longest_s * 1e3, 2)
+    results["record, bytes"] = bench.measure_record_bytes()
+    results["stall, records"] = bench.count_writes_of_stall()
     results["restart, s"] = round(bench.measure_restart_s(folder), 3)
     results |= {f"{kind}, us": value for kind, value in bench.measure_operations_us().items()}
     group = next(iter(bench.directory.state.groups))
@@ -314,7 +364,7 @@ def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
         "repair scan": bench.scan_for_repairs,
         "purge scan": lambda: bench.run_command(commands.Purge("t", "another model")),
         "reduced quota": lambda: bench.run_command(
-            commands.SetLimits("t", quota_bytes=groups * 4_000)
+            commands.SetLimits("t", quota_bytes=groups * RECOMMENDED_RUN * 4_000)
         ),
         "drain": lambda: bench.run_command(commands.Drain(NODE)),
     }
@@ -345,12 +395,14 @@ def run(size: RunSize) -> SectionResult:
         (label, _format_largest(few, prefix), _format_largest(many, prefix))
         for prefix, label in ROWS.items()
     ]
-    head = ("Groups", f"{FEW_GROUPS:,}", f"{size.groups:,}")
+    head = ("Runs", f"{FEW_GROUPS:,}", f"{size.groups:,}")
     failures = check_ceiling(ROWS["bytes"], many["bytes per group"], GROUP_BYTES_MAX)
+    failures += check_ceiling(ROWS["stall"], many["stall, records"], STALL_RECORDS_MAX)
     for name in ("put, us", "get, us"):
         failures += check_ceiling(f"{name}, with many groups", many[name], SLOWDOWN_MAX * few[name])
     return SectionResult(
-        "One directory in one process, one node, one-block groups.",
+        "One directory in one process, one node, runs of 32 chunks. Puts and pins come in batches "
+        "of 32 runs.",
         tables=[Table("Directory memory and CPU time", head, rows)],
         failures=failures,
     )

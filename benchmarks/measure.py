@@ -35,8 +35,8 @@ class RunSize:
     """New groups put into a full cache, per eviction policy."""
 
 
-FULL = RunSize(rounds=11, slice_s=0.4, groups=1_000_000, churn=20_000)
-QUICK = RunSize(rounds=7, slice_s=0.2, groups=100_000, churn=4_000)
+FULL = RunSize(rounds=11, slice_s=0.4, groups=200_000, churn=4_000)
+QUICK = RunSize(rounds=7, slice_s=0.2, groups=20_000, churn=1_000)
 
 
 @define

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from statistics import median
 
 from benchmarks.bounds import check_ceiling, check_no_regression
@@ -16,37 +17,52 @@ FIGURES = {
     "cpu_s_per_gb": "CPU s/GB of node and client",
     "disk_reads": "Bytes from the disk per loaded byte",
 }
+NODES = {"Free DRAM": False, "Both tiers full": True}
+Hits = tuple[dict[str, float], ...]
+"""One side's figures in each round."""
 
 
 def run(size: RunSize) -> SectionResult:
     section = SectionResult(
-        "Three runs of 32 chunks of 10 MiB, on a node with free DRAM. After the lookup, four "
-        f"threads load three chunks at a time. Medians of {size.rounds} interleaved rounds."
+        "Three runs of 32 chunks of 10 MiB, on a node with 5 GiB of DRAM and 4 GiB of SSD. After "
+        "the lookup, four threads load three chunks at a time. The CPU time includes the demotions "
+        f"that follow. Medians of {size.rounds} interleaved rounds."
     )
+    rows: list[tuple[str, ...]] = []
+    released_rows: list[tuple[str, ...]] = []
     try:
         with start_probes("ssd_hits_probe") as (ours, released):
-            rounds = measure_in_turns([ours, released], size.rounds)
+            for node, is_full in NODES.items():
+                sides = [
+                    partial(probe, is_full, may_wait)
+                    for probe, may_wait in ((ours, True), (ours, False), (released, True))
+                ]
+                new, unwaited, old = zip(*measure_in_turns(sides, size.rounds), strict=True)
+                rows += [_format_row(node, new), _format_row(f"{node}, never waiting", unwaited)]
+                released_rows.append(_format_row(node, old))
+                section.failures += _list_failures(node, new, old)
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
-    figures = {name: median(new[name] for new, _ in rounds) for name in FIGURES}
-    ratios = {
-        name: median(new[name] / old[name] for new, old in rounds)
-        for name in ("gb_per_s", "cpu_s_per_gb")
-    }
+    head = ("Node", *FIGURES.values())
     section.tables = [
-        Table("A hit from the host's SSD", ("Figure", "Value"), _format_rows(figures)),
-        Table(
-            f"Relative to {VERSION}", ("Figure", "Ratio"), _format_rows(ratios), is_published=False
-        ),
-    ]
-    section.failures = [
-        *check_no_regression("An SSD hit's bytes per CPU second", 1 / ratios["cpu_s_per_gb"]),
-        *check_no_regression("An SSD hit's rate", ratios["gb_per_s"]),
-        *check_ceiling(FIGURES["disk_reads"], figures["disk_reads"], DISK_READS_MAX),
+        Table("A hit from the host's SSD", head, rows),
+        Table(f"Release {VERSION}", head, released_rows, is_published=False),
     ]
     return section
 
 
-def _format_rows(values: dict[str, float]) -> list[tuple[str, ...]]:
-    return [(FIGURES[name], format_figure(value)) for name, value in values.items()]
+def _list_failures(node: str, new: Hits, old: Hits) -> list[str]:
+    def compare(name: str) -> float:
+        return median(ours[name] / released[name] for ours, released in zip(new, old, strict=True))
+
+    disk_reads = median(hit["disk_reads"] for hit in new)
+    return [
+        *check_no_regression(f"{node}: a hit's bytes per CPU second", 1 / compare("cpu_s_per_gb")),
+        *check_no_regression(f"{node}: a hit's rate", compare("gb_per_s")),
+        *check_ceiling(f"{node}: {FIGURES['disk_reads']}", disk_reads, DISK_READS_MAX),
+    ]
+
+
+def _format_row(label: str, hits: Hits) -> tuple[str, ...]:
+    return (label, *[format_figure(median(hit[name] for hit in hits)) for name in FIGURES])

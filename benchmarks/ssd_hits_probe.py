@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -11,6 +12,8 @@ import pinfold
 from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.engine_load import MIB, read_cpu_us, read_proc_field
 from benchmarks.engine_probes import answer_requests
+from pinfold.client import promotion_wait
+from pinfold.client.promotion_wait import READ_BYTES_MIN
 from pinfold.core.runs import RECOMMENDED_RUN
 
 CHUNK_BYTES = 10 * MIB
@@ -30,18 +33,43 @@ def wait_until_idle(pid: int) -> None:
         used_us = read_cpu_us(pid) - before_us
 
 
-def measure_hit(cache: pinfold.Connection, node: int, rows: list[bytearray]) -> dict[str, float]:
-    """Store a new prompt on SSD, and measure its lookup and load."""
-    block = os.urandom(CHUNK_BYTES)
-    chain = [pinfold.Key(TENANT, "m", "r", pinfold.Layout(), os.urandom(8).hex(), 1) for _ in rows]
+def store_prompt(cache: pinfold.Connection, block: bytes, tier: pinfold.Tier) -> list[pinfold.Key]:
+    prefixes = [os.urandom(8).hex() for _ in range(CHUNKS)]
+    chain = [pinfold.Key(TENANT, "m", "r", pinfold.Layout(), prefix, 1) for prefix in prefixes]
     cache.store_chain(
         chain,
         [[block]] * CHUNKS,
         run=RECOMMENDED_RUN,
-        tier=pinfold.Tier.SSD,
+        tier=tier,
         timeout_ms=STORE_TIMEOUT_MS,
     )
+    return chain
+
+
+def fill_node(cache: pinfold.Connection, node: int) -> None:
+    """Store prompts until both tiers are full, and memory has only copies without a file."""
+
+    def count_evictions() -> int:
+        return dict(cache.status().counters).get("evictions", 0)
+
+    block = os.urandom(CHUNK_BYTES)
+    before = count_evictions()
+    while count_evictions() == before:
+        store_prompt(cache, block, pinfold.Tier.DRAM)
     wait_until_idle(node)
+
+
+def measure_hit(
+    cache: pinfold.Connection, node: int, rows: list[bytearray], is_full: bool, may_wait: bool
+) -> dict[str, float]:
+    """Store a new prompt on SSD, and measure its lookup and load."""
+    vars(promotion_wait)["READ_BYTES_MIN"] = READ_BYTES_MIN if may_wait else sys.maxsize
+    block = os.urandom(CHUNK_BYTES)
+    if is_full:
+        fill_node(cache, node)
+    chain = store_prompt(cache, block, pinfold.Tier.SSD)
+    wait_until_idle(node)
+    assert {route.tier for route in cache.locate(chain, touch=False).routes} == {pinfold.Tier.SSD}
 
     def load_batch(first: int) -> int:
         batch = slice(first, first + BATCH_CHUNKS)

@@ -252,7 +252,8 @@ def test_engine_benchmarks_fail_only_for_a_regression(monkeypatch, section, spee
     probes = make_probe(speed), make_probe(1)
     monkeypatch.setattr(section, "start_probes", lambda *_: nullcontext(probes))
     monkeypatch.setattr(sglang_loads, "LINKS", sglang_loads.LINKS[:1] * 2)  # which needs no root
-    assert len(section.run(TINY).failures) == (0 if speed == 1 else 2)
+    bounds = 4 if section is ssd_hits else 2
+    assert len(section.run(TINY).failures) == (0 if speed == 1 else bounds)
 
 
 @pytest.mark.parametrize(("speed", "failures"), [(1.0, 0), (0.84, 3)])
