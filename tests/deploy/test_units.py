@@ -125,11 +125,9 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
             "the node is alive, but not ready without a directory"
         )
         with start_unit("pinfold-directory.service", "", tmp_path) as directory_notification:
-            assert {
-                directory_notification(),
-                directory_notification(),
-                directory_notification(),
-            } == {"READY=1", "WATCHDOG=1"}
+            before_ready = set(iter(directory_notification, "READY=1"))
+            assert before_ready == {"WATCHDOG=1", "EXTEND_TIMEOUT_USEC=180000000"}
+            assert directory_notification() == "WATCHDOG=1"
             wait_until(lambda: node_notification() == "READY=1", "the node is registered")
             status = json.loads(
                 run_pinfold(

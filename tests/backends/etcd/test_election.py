@@ -10,6 +10,7 @@ from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.directory.state.peers import Leases, Membership
+from pinfold.core.reports import Register
 from pinfold.processes.yielding import Claims, Tenure
 from pinfold.testing.records import KIT_SCHEMA
 from tests.support.etcd_server import NEEDS_ETCD
@@ -200,3 +201,18 @@ def test_outdated_report_of_a_gone_node_causes_no_failover(etcd_lease_ms, is_cle
     )
     # A standby that keeps reaching the node does take over.
     assert yielded_ms >= 3_000 + (etcd_lease_ms if is_clean else etcd_lease_ms // 3)
+
+
+@pytest.mark.parametrize(("has_asked", "yields_after_s"), [(False, 4), (True, 69)])
+def test_leader_does_not_yield_for_a_node_that_it_puts_off(has_asked, yields_after_s):
+    """The pass over n2's copies takes a minute, and n2 does not get through afterward."""
+    tenure, state = begin_tenure({"n1": 1}, {"b": 0}, {"b": frozenset(["n1", "new address"])})
+    state.membership.expiring_nodes["n2"] = None
+    if has_asked:
+        tenure.note_put_off(Register("n2", "boot", "new address", 1))
+    for now_ms in range(0, 100_000, 500):
+        if now_ms == 60_000:
+            state.membership.expiring_nodes.clear()
+        if tenure.find_reason_to_yield(state, now_ms, now_ms):
+            break
+    assert now_ms == 1_000 * yields_after_s

@@ -18,6 +18,7 @@ from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, Meta
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import META
+from pinfold.system.progress import watch_progress
 from pinfold.testing import StoreConformance
 from pinfold.testing.records import KIT_SCHEMA, Small
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
@@ -218,6 +219,33 @@ def test_scan_split_into_key_ranges_returns_every_key(etcd_server, monkeypatch):
         store.commit([("small", key, Small(1)) for key in keys])
         merge_journal_now(store)
         assert [key for _, key, _ in store.scan()] == keys
+
+
+def test_standby_reads_a_store_for_longer_than_etcd_keeps_its_history(etcd_server, monkeypatch):
+    monkeypatch.setattr("pinfold.backends.metadata.etcd.STRETCH_RECORDS", 3)
+    expected = {number: Small(0) for number in range(20)}
+    revisions = []
+
+    def change_records_and_compact():
+        step = len(revisions) + 1
+        revisions.append(leader.etcd.read_prefix_snapshot(b"c/").revision)
+        changes = {step: Small(step), 20 - step: None, 10: Small(step)}
+        expected.update(changes)
+        leader.commit([("small", *change) for change in changes.items()])
+        if step % 2:
+            merge_journal_now(leader)
+        leader.etcd.call_with_retry("Compact", 60, revision=revisions[-1])
+
+    with (
+        open_store_and_claim_term(etcd_server.client()) as leader,
+        EtcdStore(leader.etcd, KIT_SCHEMA) as standby,
+    ):
+        leader.commit([("small", *record) for record in expected.items()])
+        merge_journal_now(leader)
+        with watch_progress(change_records_and_compact):
+            standby.update_standby_records()
+        assert len(revisions) > 3
+        assert standby._replica["small"] == {key: each for key, each in expected.items() if each}
 
 
 @pytest.mark.parametrize("compacted", [False, True])

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from attrs import evolve
 
 from pinfold.core import commands as commands
-from pinfold.core import split_tables
+from pinfold.core import long_passes, split_tables
 from pinfold.core.answers import Refused
+from pinfold.core.directory import Directory
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.directory.state import StoreSpec
@@ -197,19 +199,74 @@ def test_large_inventory_is_reconciled_in_batches() -> None:
     assert world.state.membership.links[N1].ready
 
 
-def test_node_cannot_register_until_lease_expiry_is_processed() -> None:
+def test_new_process_cannot_register_until_lease_expiry_is_processed() -> None:
     world = DirectoryHarness(N1, N2, housekeeping_items=2)
     copies = [world.put(name, N1) for name in "ABCDE"]
     world.expire_node_lease(N1)
     assert [world.get_copy(copy).absent for copy in copies] == [True, True, False, False, False]
     world.restart()
-    world.step(Register(N1, "b1", Peer("node/n1"), 100))
+    new_process = Register(N1, "b2", Peer("node/n1"), 100, over=world.incarnation_of(N1))
+    world.step(new_process)
     assert not world.state.nodes[N1].alive
     while world.state.membership.expiring_nodes:
         world.tick()
     assert all(world.get_copy(copy).absent for copy in copies)
-    world.step(Register(N1, "b1", Peer("node/n1"), 100))
+    world.step(new_process)
     assert world.state.nodes[N1].alive
+
+
+def test_stalled_node_rejoins_at_once_and_its_inventory_settles_the_rest() -> None:
+    world = DirectoryHarness(N1, N2, housekeeping_items=2)
+    *kept, lost = [world.put(name, N1) for name in "ABCDE"]
+    unreached = world.get_group("D")
+    world.expire_node_lease(N1)
+    world.register(N1, ready=False)
+    world.send_inventory(N1, map(make_inventory_entry, kept))
+    while world.state.inventories.comparing:
+        world.tick()
+    assert not any(world.get_copy(copy).absent for copy in kept)
+    assert world.role_of(lost) is None
+    assert world.get_group("D") == unreached
+
+
+def test_delayed_registration_of_a_stopped_node_does_not_end_the_pass() -> None:
+    world = DirectoryHarness(N1, housekeeping_items=2)
+    for name in NAMES:
+        world.put(name)
+    world.send_heartbeat(N1, last=True)
+    world.register(N1, ready=False)
+    assert not world.state.nodes[N1].alive
+
+
+def test_periodic_inventories_do_not_restart_the_first_comparison() -> None:
+    world = DirectoryHarness(N1, housekeeping_items=1)
+    for number in range(20):
+        world.put(f"g{number}")
+    world.restart()
+    for _ in range(3):
+        world.send_inventory(N1)
+        world.tick()
+    assert world.state.membership.links[N1].ready
+
+
+def test_term_starts_alike_in_pieces_and_reports_progress(monkeypatch) -> None:
+    world = DirectoryHarness(N1, N2)
+    for number in range(20):
+        world.put(f"g{number}", (N1, N2)[number % 2])
+
+    def start_term():
+        reports = []
+        on_progress = partial(reports.append, None)
+        directory = Directory(world.config, Directory.load(world.store.load(), on_progress))
+        directory.start(0, on_progress=on_progress)
+        return directory.state, len(reports)
+
+    whole, _ = start_term()
+    monkeypatch.setattr(long_passes, "SORT_ITEMS", 3)
+    monkeypatch.setattr(long_passes, "REPORT_ITEMS", 1)
+    in_pieces, report_count = start_term()
+    assert in_pieces == whole
+    assert report_count > 8 * 20
 
 
 def test_holds_of_ended_session_are_released_in_batches() -> None:

@@ -457,7 +457,7 @@ def test_only_dead_nodes_without_copies_are_forgotten() -> None:
         d.change_node(name, alive=False)
     ctx = d.context()
     state = d.state
-    state.marks = dict.fromkeys([SELF_KEY, STORE, "marked"], Mark("c"))
+    state.marks = dict.fromkeys([SELF_KEY, STORE], Mark("c")) | {"marked": Mark("")}
     state.membership.idle = {N1: 0, N2: 0, "marked": NOW - 1}
     for elapsed, names in (
         (0, [N1, N2, N3, "", STORE, "marked"]),

@@ -286,9 +286,15 @@ def test_group_without_target_is_evicted_once_unheld() -> None:
 
 
 @pytest.mark.parametrize(
-    ("node", "evicted"), [({}, ""), ({"alive": False}, "a"), ({"draining": True}, "a")]
+    ("node", "evicted"),
+    [
+        ({}, ""),
+        ({"alive": False}, ""),
+        ({"alive": False, "draining": True}, "a"),
+        ({"draining": True}, "a"),
+    ],
 )
-def test_drain_waits_only_for_a_node_in_service(node: dict[str, bool], evicted: str) -> None:
+def test_drain_waits_only_for_an_undrained_node(node: dict[str, bool], evicted: str) -> None:
     d = StagedDirectory()
     d.add("a")
     d.change_link(N2, ready=False)

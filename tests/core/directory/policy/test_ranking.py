@@ -195,13 +195,13 @@ def test_children_protect_their_parent_unless_they_are_offloaded(node, tables, r
 @pytest.mark.parametrize(
     ("tables", "is_indexed"),
     [
-        ({"has_priorities": True}, True),
+        ({"has_priorities": True}, False),
         ({"has_priorities": False}, False),
         ({"tenants": {"t": TenantLimits("t", quota_bytes=4_096)}}, True),
         ({"tenants": {"u": TenantLimits("u", quota_bytes=4_096)}}, False),
     ],
 )
-def test_absent_copy_is_only_in_the_index_of_a_quota_or_priority(tables, is_indexed):
+def test_absent_copy_is_only_in_the_index_of_a_quota(tables, is_indexed):
     ctx = make_context_with_group()
     change_copy(ctx, A, 0, absent=True)
     ctx.state = replace_fields(ctx.state, children={A: 1}, offloaded={A: 1}, **tables)
