@@ -408,22 +408,14 @@ def stall_node(run: Run, node: int) -> None:
     if process is None or process.paused:
         return
     name = process.machine.config.name
-    until_ms = world.now + run.scale_ms(FAULT_DURATIONS_MS[-1])
-
-    def resume_once_expired() -> None:
-        directory = world.directory
-        due = directory.state.leases.node_due.get(name) if directory else None
-        if directory is None or due is None or world.now >= until_ms:
-            world.resume(process)
-            return
-        is_imminent = due - directory.state.meta.clock_ms <= SLOW_MS
-        if is_imminent and world.commit_ms == world.shape.commit_ms:
-            # Otherwise the pass would take no time.
-            slow_down_commits(run, FAULT_DURATIONS_MS.index(1_500))
-        world.after(STALL_POLL_MS, resume_once_expired)
-
+    until_ms = world.now + 2 * world.config.node_lease_ms
     world.pause(process)
-    resume_once_expired()
+    slow_down_commits(run, FAULT_DURATIONS_MS.index(3_000))  # or the pass would take no time
+    while (
+        world.now < until_ms and world.directory and name in world.directory.state.leases.node_due
+    ):
+        world.advance(STALL_POLL_MS)
+    world.resume(process)
 
 
 @set_action_name("pause_other")
