@@ -226,8 +226,10 @@ def run_node_with_synthetic_runs(runs: int) -> None:
     from pinfold.cli import main
     from pinfold.loops.node import NodeLoop
 
+    recover_files = NodeLoop._recover_disk
+
     def recover_synthetic_runs(loop, ssd):
-        ssd.scan(verify_bytes=False)
+        recover_files(loop, ssd)
         for number in range(1, runs + 1):
             loop.step(make_synthetic_run(number).event(Tier.SSD))
 
@@ -331,6 +333,8 @@ def measure_failovers(options):
     with cluster:
         assert cluster.status(TIMEOUT_MS).groups >= options.groups
         yield "Size at the start", describe_sizes(cluster)
+        # Puts avoid a node that found the directory slow during the adoption.
+        cluster.wait_until(lambda: not cluster.status(TIMEOUT_MS).nodes[1].symptoms, TIMEOUT_MS)
         with BackgroundLoad(cluster, "n2") as load:
             terms = count_terms(cluster)
             for event, fault in ("stall", "pause"), ("restart", "terminate"):
