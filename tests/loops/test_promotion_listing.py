@@ -10,9 +10,11 @@ from pinfold.settings.sources import load
 
 
 def test_queued_runs_are_listed_unless_they_wait_for_space():
-    state = Node(load({"node.name": "n1"}).settings.node_config("n1"), "boot").state
+    state = Node(
+        load({"node.name": "n1", "node.ssd": "1GiB"}).settings.node_config("n1"), "boot"
+    ).state
     for name in ("moving", "queued", "for HBM", "demoted", "no run"):
-        spec = SimpleNamespace(group=name, size_bytes=7, members=name != "no run")
+        spec = SimpleNamespace(group=name, size_bytes=7, slots=1, members=name != "no run")
         state.copies[name] = SimpleNamespace(spec=spec)
     state.promotions = dict.fromkeys(["no run", "evicted", "queued", "moving"], (Tier.DRAM, 1))
     state.promotions["for HBM"] = Tier.HBM, 1
@@ -20,3 +22,7 @@ def test_queued_runs_are_listed_unless_they_wait_for_space():
     assert list(iter_arriving_runs(state)) == [("moving", 7), ("queued", 7)]
     state.moves["demoted"] = LocalMove("demoted", Tier.DRAM, Tier.SSD)
     assert list(iter_arriving_runs(state)) == [("moving", 7)]
+    state.slots[Tier.DRAM] = SimpleNamespace(free_slots=0)
+    assert list(iter_arriving_runs(state)) == [("moving", 7)]
+    state.slots[Tier.SSD] = SimpleNamespace(free_slots=0)
+    assert list(iter_arriving_runs(state)) == []

@@ -41,5 +41,13 @@ def iter_arriving_runs(state: NodeState) -> Iterator[tuple[GroupId, int]]:
         queued = islice(state.promotions.items(), RUNS_MAX)
         arriving += [copy for copy, (target, _) in queued if target is Tier.DRAM]
     for copy in map(state.copies.get, dict.fromkeys(arriving)):
-        if copy is not None and copy.spec.members:
+        if copy is not None and copy.spec.members and not _is_full(state, copy.spec.slots):
             yield copy.spec.group, copy.spec.size_bytes
+
+
+def _is_full(state: NodeState, run_slots: int) -> bool:
+    """Return whether no tier has space for another run.
+
+    The node can then free memory only by dropping the promoted run, before its reader has it.
+    """
+    return all(state.slots[tier].free_slots < run_slots for tier in (Tier.DRAM, Tier.SSD))
