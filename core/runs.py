@@ -72,13 +72,21 @@ def narrow_route(route: Route, run: Spec, chunk: GroupId, count: int = 1) -> Rou
     """Return the route to `count` chunks from `chunk` on, given the route to their run."""
     position = run.members.index(chunk)
     blocks = run.key.blocks
-    return evolve(
-        route,
-        group=chunk,
-        manifest=run.manifests[position * MANIFEST_BYTES : (position + count) * MANIFEST_BYTES],
-        blocks=count * blocks,
-        size_bytes=count * route.size_bytes // len(run.members),
-        run=run.group,
+    # This runs for every run of every lookup, and `evolve` takes three times as long.
+    return Route(
+        chunk,
+        route.copy,
+        route.node,
+        route.address,
+        route.tier,
+        route.epoch,
+        run.manifests[position * MANIFEST_BYTES : (position + count) * MANIFEST_BYTES],
+        count * blocks,
+        count * route.size_bytes // len(run.members),
+        route.moving,
+        route.replicas,
+        route.loadable,
+        run.group,
         first_block=position * blocks,
     )
 

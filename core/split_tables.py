@@ -13,12 +13,13 @@ from typing import Any, Final, TypeVar, cast
 SPLIT_SIZE: Final = 20_000
 PARTS: Final = 251
 T = TypeVar("T", bound=MutableMapping[Any, Any])
+_from_bytes: Final = int.from_bytes
 
 
 def _hash_key(key: Any) -> int:
     """Return a key's part. Unlike `hash`, this is equal in all processes, and so is the order."""
     if isinstance(key, bytes):
-        return int.from_bytes(key) % PARTS
+        return _from_bytes(key) % PARTS
     if isinstance(key, tuple):
         if len(key) == 3 and isinstance(key[1], int):  # the counter in a copy or hold ID
             return key[1] % PARTS
@@ -40,13 +41,17 @@ class SplitTable(MutableMapping[Any, Any]):
         self._parts: list[dict[Any, Any]] = [{} for _ in range(PARTS)]
 
     def __getitem__(self, key: Any) -> Any:
-        return (self._old if key in self._old else self._parts[_hash_key(key)])[key]
+        # Most keys are group IDs, for which the call of `_hash_key` would be a third of the time.
+        number = _from_bytes(key) % PARTS if type(key) is bytes else _hash_key(key)
+        return (self._old if key in self._old else self._parts[number])[key]
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return (self._old if key in self._old else self._parts[_hash_key(key)]).get(key, default)
+        number = _from_bytes(key) % PARTS if type(key) is bytes else _hash_key(key)
+        return (self._old if key in self._old else self._parts[number]).get(key, default)
 
     def __contains__(self, key: Any) -> bool:
-        return key in self._old or key in self._parts[_hash_key(key)]
+        number = _from_bytes(key) % PARTS if type(key) is bytes else _hash_key(key)
+        return key in self._old or key in self._parts[number]
 
     def __setitem__(self, key: Any, value: Any) -> None:
         part = self._old if key in self._old else self._parts[_hash_key(key)]

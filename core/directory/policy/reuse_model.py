@@ -121,6 +121,12 @@ class ReuseModel(UpdatedInPlace):
     trust: float = 0.5
     """A factor that scales all bonuses. It decreases while an LRU cache would get more hits."""
 
+    def select_tracked(self, chain: Sequence[GroupId], positions: Sequence[int]) -> list[int]:
+        """Return the positions whose chunks may be in the sample, or were in an earlier one."""
+        mask = self.sampling - 1  # a power of two, so an ID's last byte rules out most chunks
+        history = self.history
+        return [at for at in positions if not chain[at][-1] & mask or chain[at] in history]
+
     def observe_request(
         self, chain: Sequence[GroupId], cached: Sequence[int]
     ) -> list[tuple[int, int]]:

@@ -20,10 +20,22 @@ def index_run(state: DirectoryState, spec: Spec) -> None:
     state.extra_chunks += len(spec.members) - 1
     for chunk in spec.members:
         others = runs_of.get(chunk)
-        runs_of[chunk] = only if others is None else tuple(sorted(others + only))
+        if others is None:
+            runs_of[chunk] = only
+        else:
+            runs_of[chunk] = tuple(sorted(others + only))
+            mark_overlapped(state, others + only)
+    if any(map(state.groups.__contains__, spec.members)):
+        mark_overlapped(state, only)
+
+
+def mark_overlapped(state: DirectoryState, runs: tuple[GroupId, ...]) -> None:
+    for run in runs:
+        state.overlapped_runs[run] = None
 
 
 def unindex_run(state: DirectoryState, spec: Spec) -> None:
+    state.overlapped_runs.pop(spec.group, None)
     state.run_count -= 1
     state.extra_chunks -= len(spec.members) - 1
     for chunk in spec.members:
@@ -44,6 +56,9 @@ def list_groups_with_chunk(state: DirectoryState, chunk: GroupId) -> tuple[Group
 
 def list_overlapping_groups(state: DirectoryState, spec: Spec) -> list[GroupId]:
     """Return the other recorded groups that contain one of this group's chunks."""
+    is_indexed_run = spec.group in state.runs_of.get(spec.chunks[0], ())
+    if is_indexed_run and spec.group not in state.overlapped_runs:
+        return []
     found = dict.fromkeys(filter(state.groups.__contains__, spec.members))
     for runs in dict.fromkeys(map(state.runs_of.get, spec.chunks)):
         found.update(dict.fromkeys(runs or ()))

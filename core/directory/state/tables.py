@@ -127,6 +127,8 @@ class DirectoryState:
     by_block: dict[str, tuple[GroupId, ...]] = index(dict, Trait.LARGE)
     runs_of: dict[GroupId, tuple[GroupId, ...]] = index(dict, Trait.LARGE)
     """Per chunk, the recorded runs that contain it, sorted."""
+    overlapped_runs: dict[GroupId, None] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
+    """The runs that share a chunk with another group, or once did. Lookups match others whole."""
     run_count: int = index(0)
     extra_chunks: int = index(0)
     """How many more chunks than records there are."""

@@ -65,6 +65,8 @@ RANK_SCORE: Final = 1
 RANK_PRIORITY: Final = 1
 RANK_SLOTS: Final = -2
 RANK_GROUP: Final = -1
+TAIL, EXTENDED = 0, 1
+"""The kinds of a `Rank`: the group is the last of its chain, or has children."""
 
 
 @define
@@ -149,6 +151,15 @@ class Ranking(Part):
 
     def on_first_priority(self) -> None:
         self.has_priorities = True
+
+    def on_group_used(self, group: GroupId) -> None:
+        """Like `invalidate`, unless the group ranks by its children alone."""
+        entries = self.ranks.get(group, ())
+        is_fixed = bool(entries)
+        for scope, rank in entries:
+            is_fixed &= bool(scope) and rank[RANK_KIND] == EXTENDED  # the TTLs' scope is empty
+        if not is_fixed:
+            self.unranked[group] = None
 
     def invalidate(self, group: GroupId) -> None:
         """Note a change that may affect whether or when a group is evicted."""

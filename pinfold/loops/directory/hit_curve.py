@@ -55,13 +55,14 @@ class HitCurve:
                 # A cache that is larger than the working set never fills.
                 cache.is_warm |= self._chunks >= 4 * float(factor) * capacity
 
-    def observe(self, chain: Sequence[bytes]) -> None:
+    def observe(self, chain: Sequence[bytes], count: int | None = None) -> None:
+        """Touch a chain. It counts as `count` requested chunks, by default as its length."""
         self._lookups += 1
         if not self._base or not self._lookups % RESIZE_LOOKUPS:
             self._resize()
         if not self._base:
             return
-        self._chunks += len(chain)
+        self._chunks += len(chain) if count is None else count
         highest = self._highest
         sample = [chunk[-16:] for chunk in reversed(chain) if chunk[-4:] <= highest]
         if not sample:

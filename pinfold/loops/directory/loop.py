@@ -34,6 +34,7 @@ from pinfold.core.directory.context import CROSS_TENANT_COUNTER
 from pinfold.core.directory.handlers.membership import is_put_off
 from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.policy.usage import capacity_in_chunks
+from pinfold.core.directory.records import omissions
 from pinfold.core.directory.records.health import list_nodes_at
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
@@ -576,17 +577,29 @@ class DirectoryLoop:
             counters = self.machine.state.counters
             before = counters.get(CROSS_TENANT_COUNTER)
             chunks = counters.get("prefix_chunks")
-            self._log_event_and_responses(message, self.driver.handle(event, now))
+            ready = self.driver.handle(event, now)
+            self._log_event_and_responses(message, ready)
             if counters.get("prefix_chunks") != chunks:
                 for item in list_request_items(message):
                     if getattr(item, "chain", False):
-                        self._hit_curve.observe(item.groups)
+                        self._estimate_hits(item, ready)
             if counters.get(CROSS_TENANT_COUNTER) != before:
                 self.log.warn_rate_limited(
                     CROSS_TENANT_COUNTER,
                     "denied access to another tenant's group; reported it as unknown",
                     peer=source,
                 )
+
+    def _estimate_hits(self, lookup: commands.Locate | commands.PinPrefix, ready: Ready) -> None:
+        """Show the hit curve a lookup's whole chain, and count a repeated one only once."""
+        if not (isinstance(lookup, commands.Locate) and lookup.correction):
+            self._hit_curve.observe(lookup.groups)
+            return
+        limit = self._config.locate_groups_max
+        routes = getattr(ready.reply[0].message.answer, "routes", ())
+        omitted = omissions.find_omissions(self.machine.state, lookup, routes, limit)
+        count = min(limit, max(0, len(lookup.groups) + lookup.correction[0]))
+        self._hit_curve.observe(omissions.restore_chunks(lookup.groups, omitted or ()), count)
 
     def _record_link_report(self, source: Peer, message: Any, now: int) -> None:
         if report := CutOffReport.decode(message):

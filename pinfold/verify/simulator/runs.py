@@ -107,6 +107,8 @@ def overlap_runs(walk: Walker) -> None:
     walk.send(session, put)
     if rng.mostly(True, False):
         finish_work(walk, run.group)
+    ends = commands.Locate(PROBE, walk.token, chunks[::2], chain=True, knows_runs=True)
+    walk.step(evolve(ends, correction=(1, 1, 0)))  # it omits the chunk between them
     branching = chunks[0], SPECS[23].group
     lookup = commands.Locate(PROBE, walk.token, branching, chain=True, knows_runs=True)
     head = getattr(walk.step(lookup).reply[0].message.answer, "head", None)

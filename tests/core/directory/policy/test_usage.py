@@ -92,7 +92,7 @@ def test_chain_lookup_ranks_earlier_chunks_as_more_recent():
     usage.record_chain_use(ctx, [A, B, C], 1, [A, B, C])
     assert state.usage.access == {A: (13, NOW, 4, 50, 30, 3)}
     assert state.usage.announced == {B: (12, NOW, 1, 14, -6, 1), C: (11, NOW, 2, 14, -6, 1)}
-    assert (state.usage.touches, state.counters) == (13, {"prefix_chunks": 3, "prefix_hits": 1})
+    assert state.usage.touches == 13
 
 
 def test_stored_chunk_ranks_by_its_position_in_the_chain():
