@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from pinfold.core import effects, events, orders, reports, requests
-from pinfold.core.node import freeing
+from pinfold.core.node import freeing, tiering
 from pinfold.core.node.state import NO_SPEC, Guard, NodeState, OpKind, Stage
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_step import NodeStep, is_verified, on_active_node, on_node_step
@@ -182,7 +182,9 @@ def check_surplus_file_gets_free_slots(step: NodeStep) -> None:
             require(
                 state.copies[key].places[0].slots, "CAP-1", "the file of {} is not counted", key
             )
-    if state.surplus:
+    # After a full batch, the next step goes on.
+    is_batch_full = len(step.before.surplus) - len(state.surplus) >= tiering.PROMOTIONS_MAX
+    if state.surplus and not is_batch_full:
         key, tier = next(iter(state.surplus.items()))
         is_waiting = (
             key in state.lru[tier] and state.copies[key].spec.slots > state.slots[tier].free_slots
