@@ -35,9 +35,12 @@ def test_stateful_test_passes():
 
 def test_stateful_test_fails_with_a_wrong_model():
     source = read_program(GUIDE, "test_pins.py").replace(" if at != node", "")
-    unshrunk = settings(phases=[Phase.generate], deadline=None, report_multiple_bugs=False)
+    program = run_program(source)
+    unshrunk = settings(
+        program["TestPins"].settings, phases=[Phase.generate], report_multiple_bugs=False
+    )
     with pytest.raises(AssertionError, match=r"UnknownGroup|Unreadable"):
-        run_state_machine_as_test(run_program(source)["Pins"], settings=unshrunk)
+        run_state_machine_as_test(program["Pins"], settings=unshrunk)
 
 
 def test_first_world_fails_as_shown_and_passes_once_corrected(capsys):
