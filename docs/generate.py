@@ -58,10 +58,13 @@ def format_table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 def format_code(*names: str) -> str:
     """Format names as inline code, separated by commas.
 
-    A `|` in a table cell needs an HTML entity, which backticks would not decode.
+    A `|` in a table cell needs an HTML entity, which backticks would not decode. Without
+    them, `[a] [b]` would be a link.
     """
     return ", ".join(
-        f"<code>{name}</code>" if "|" in name else f"`{name}`" for name in names if name
+        f"<code>{name.replace('] [', '] &#91;')}</code>" if "|" in name else f"`{name}`"
+        for name in names
+        if name
     )
 
 
