@@ -25,12 +25,19 @@ Lookup = commands.Locate | commands.PinPrefix
 
 
 def make_lookup_requests(
-    chain: Sequence[Group], request: str, new_request: bool, *, needs_window: bool = False
+    chain: Sequence[Group],
+    request: str,
+    new_request: bool,
+    *,
+    needs_window: bool = False,
+    correction: tuple[int, ...] = (),
 ) -> list[Request[Routes]]:
     """Return a request for each part of a chain. Each must end before the next one starts."""
     ids = tuple(map(calls.to_group_id, chain))
     parts = [ids[first : first + LOOKUP_MAX] for first in range(0, len(ids), LOOKUP_MAX)]
     lookups = [_make_lookup(part, request, new_request, needs_window) for part in parts]
+    if correction and isinstance(first_lookup := lookups[0], commands.Locate):
+        first_lookup.correction = tuple(correction)
     return [
         Request(
             Ask(lookup) if isinstance(lookup, commands.Locate) else Do(lookup),

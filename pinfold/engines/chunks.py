@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from hashlib import sha256
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from threading import Lock
 from typing import Any, Final, NamedTuple, TypeVar
 
 from pinfold.client import calls, chains, connect
 from pinfold.client.calls import to_group_id
+from pinfold.client.cells.hit_counts import Correction
 from pinfold.core.answers import Pinned, Refused, Route
 from pinfold.core.commands import Evict, Pin
 from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
@@ -27,6 +28,7 @@ from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.engines.batching import UNKNOWN_SOURCE, Batcher, ShardInfo
 from pinfold.engines.data_path import describe_data_path, log_data_path
+from pinfold.engines.foreign_prefixes import ForeignPrefixes
 from pinfold.engines.health import Health as Health
 from pinfold.engines.outage import KnownChunks
 from pinfold.loops.client.loop import CallFailed
@@ -60,6 +62,8 @@ GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Refusal reasons of an eviction that mean that the group is already gone or being evicted."""
 BLOCK_BYTES: Final = 32 * 2**20
 """Larger buffers are split, because a block must fit into one transport frame."""
+COPY_BYTES_MAX: Final = 128 * 2**20
+"""The memory for a copy from another cell."""
 LOADS_MAX: Final = 64
 """The most submitted loads that take turns. Their threads only wait for their batches."""
 LOG: Final = logging.getLogger(__name__)
@@ -114,6 +118,10 @@ class Chunks:
         """When each node's connection was last warmed up, by address."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._known = KnownChunks(self._cache)
+        self.foreign_prefixes = ForeignPrefixes(str(cell))
+        self._is_copying = False
+        self.may_copy = True
+        """False keeps `copy_popular_prefix` from storing anything."""
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._load_threads = ThreadPoolExecutor(LOADS_MAX, "pinfold-load")
         self._batcher = Batcher(threads, self._cache.config.timeout_ms)
@@ -202,7 +210,46 @@ class Chunks:
         """Return the sources of the chunks, and pin them if a `request` is given."""
         ids = list(map(to_group_id, groups))
         routes = self.locate([ids], request, chain=chain).routes
+        if chain:
+            self.copy_popular_prefix(routes, groups.__getitem__)
         return [describe_source(route) if route else "" for route in routes]
+
+    def copy_popular_prefix(
+        self, routes: Sequence[Route | None], make_key: Callable[[int], Key]
+    ) -> None:
+        """Count a chain's lookup, and copy what it keeps finding in other cells to the home cell.
+
+        This is for engines that do not offer a cached chunk for storing again. `make_key` takes a
+        position in the chain. One prefix is copied at a time, in the background.
+        """
+        prefixes = self.foreign_prefixes
+        usable = filter(None, routes[: chains.count_cached_prefix(list(routes))])
+        foreign = {at: route for at, route in enumerate(usable) if prefixes.is_foreign(route)}
+        last_chunk = foreign[max(foreign)].group if foreign else None
+        prefixes.record_lookup(last_chunk)
+        if not (foreign and self.may_copy and prefixes.is_popular(last_chunk)):
+            return
+        with self._lock:
+            if self._is_copying:
+                return
+            self._is_copying = True
+        prefixes.forget(last_chunk)  # so a copy that fails is not repeated with every lookup
+        chunk_bytes = max(route.size_bytes for route in foreign.values())
+        self.submit(self._copy_to_home_cell, list(map(make_key, foreign)), chunk_bytes)
+
+    def _copy_to_home_cell(self, keys: list[Key], chunk_bytes: int) -> None:
+        keys.sort(key=lambda key: key.model_revision)  # each rank has its own runs
+        step = max(1, min(RECOMMENDED_RUN, COPY_BYTES_MAX // max(1, chunk_bytes)))
+        try:
+            for first in range(0, len(keys), step):
+                batch = keys[first : first + step]
+                loaded = chains.take_loaded_prefix(self._cache.get_many(batch))
+                if len(loaded) < len(batch) or not self.may_copy:
+                    return
+                if any(self.store_batch(zip(batch, [got.data for got in loaded], strict=True))):
+                    return
+        finally:
+            self._is_copying = False
 
     @property
     def is_directory_down(self) -> bool:
@@ -215,21 +262,25 @@ class Chunks:
         *,
         chain: bool,
         needs_window: bool = False,
+        corrections: Sequence[Correction] = (),
     ) -> Found:
         """Look up several lists of chunks together, and mark those that are found as used.
 
         With `chain`, each list is a chain of a new request. With `request`, pin the chunks.
         Without it, `needs_window` ranks a hybrid model's chain like its windows, by recency.
+        `corrections` has each list's `Locate.correction`. Lists that omit chunks are not linked.
         """
         groups = [group for part in parts for group in part]
-        if chain:
+        if chain and not any(each.chunks > 0 for each in corrections):
             for part in parts:
                 self.link(part)
         if known := self._known.find_during_outage(groups):
             return Found(known, is_confirmed=False)
         may_have_pins = True
         try:
-            routes = self._send_lookups(parts, request, chain=chain, needs_window=needs_window)
+            routes = self._send_lookups(
+                parts, request, corrections, chain=chain, needs_window=needs_window
+            )
             may_have_pins = any(routes)
         except CallFailed as failed:
             self.count_outcomes([failed.refusal.reason])
@@ -243,20 +294,28 @@ class Chunks:
         return Found(routes, is_confirmed=True)
 
     def _send_lookups(
-        self, parts: Sequence[Sequence[GroupId]], request: str, *, chain: bool, needs_window: bool
+        self,
+        parts: Sequence[Sequence[GroupId]],
+        request: str,
+        corrections: Sequence[Correction],
+        *,
+        chain: bool,
+        needs_window: bool,
     ) -> list[Route | None]:
         key_count = sum(map(len, parts))
         timeout_ms = _compute_timeout_ms(min(key_count, LOCATE_AT_ONCE))
         routes: list[Route | None] = []
-        if len(parts) == 1 and key_count <= LOCATE_AT_ONCE and not needs_window:
+        if len(parts) == 1 and key_count <= LOCATE_AT_ONCE and not (needs_window or corrections):
             routes = self._cache.locate_chain(
                 parts[0], request=request, new_request=chain, timeout_ms=timeout_ms
             )
             self.answered_keys += key_count
             return routes
         lookups = []
-        for part in parts:
-            lookups += chains.make_lookup_requests(part, request, chain, needs_window=needs_window)
+        for part, correction in zip_longest(parts, corrections, fillvalue=()):
+            lookups += chains.make_lookup_requests(
+                part, request, chain, needs_window=needs_window, correction=correction
+            )
         # Long lists take turns, or the client would resend those that wait at the directory.
         batches = [lookups] if key_count <= LOCATE_AT_ONCE else [[each] for each in lookups]
         for batch in batches:
@@ -577,6 +636,7 @@ class Chunks:
 
         The engine's memory is not accessed afterwards.
         """
+        self.may_copy = False
         self._batcher.stop()
         self._load_threads.shutdown(wait=True, cancel_futures=True)
         self._threads.shutdown(wait=True, cancel_futures=True)

@@ -6,25 +6,29 @@ hit needs only the last few: its window. Windows are searched with probes, which
 the windows of all earlier turns would stay cached.
 
 Concurrent requests share one `Answer` per chunk, so the directory is asked about a common prefix
-only once.
+only once. Of the prefix that the engine holds itself, a lookup names only one chunk of each run.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
-from itertools import compress, repeat, starmap, takewhile
+from itertools import compress, pairwise, repeat, starmap, takewhile
 from math import inf
+from operator import eq
 from threading import Event, Lock
 from typing import Final
 from weakref import WeakValueDictionary
 
 from attrs import define, field, frozen
 
+from pinfold.client.cells.hit_counts import Correction
+from pinfold.client.chains import count_cached_prefix
 from pinfold.core.answers import Route
 from pinfold.core.ids import GroupId, Key, Layout, compute_sibling_ids
-from pinfold.engines.chunks import KEY_MS, Chunks, describe_source
+from pinfold.engines.chunks import KEY_MS, Chunks, Found, describe_source
+from pinfold.engines.known_runs import KnownRuns
 from pinfold.system.clock import monotonic
 
 LOOKUP_WAIT_S: Final = 1.5
@@ -103,6 +107,8 @@ class Answer:
     routes: Sequence[Route | None] = ()
     """The route of each of the chunk's shards, in their order."""
     is_hit: bool = False
+    is_foreign: bool = False
+    """Whether a shard was found in another cell than the engine's."""
     is_kept: bool = False
     """Whether a request has pinned or renewed the chunk since the query."""
     is_stored: bool = False
@@ -127,6 +133,7 @@ class SharedAnswers:
         self.list_shards = list_shards
         self.lock = Lock()
         self.by_chunk = WeakValueDictionary[tuple[KeyTemplate, bytes], Answer]()
+        self.known_runs = KnownRuns()
         self.hashing_s = 0.0
         """The time that lookups have spent on group IDs, which is no wait for the directory."""
 
@@ -138,7 +145,7 @@ class SharedAnswers:
         with self.lock:
             for chunk in chunks:
                 answer = self.by_chunk.get((template, chunk))
-                if answer is not None and not answer.is_hit:
+                if answer is not None and (answer.is_foreign or not answer.is_hit):
                     answer.is_stored = True
 
 
@@ -178,11 +185,27 @@ class Lookup:
         self.answers: dict[bytes, Answer] = {}
         self.local_tokens = 0
         """The prefix that the engine has itself, once it has reported that. It needs no pins."""
+        self._held_tokens = 0
+        self._omitted: dict[bytes, bytes] = {}
+        """The chunks without an answer, each with the later chunk of its run that stands for it."""
+        self._undo: list[Correction] = []
+        """For each shard, what takes the current chain's lookup out of the hit counts."""
+        self._to_copy: set[bytes] = set()
+        """The hits in other cells that the engine should store in its own."""
         self.hit_tokens = 0
         self.has_expired = False
         self.is_confirmed = True
         """False if a query has failed, so that a miss may be wrong."""
         self._chunks.begin(owner)
+
+    def omit_held_prefix(self, tokens: int) -> None:
+        """Before the first lookup of a request runs, note the prefix that the engine has now."""
+        if self._chunks.is_directory_down:
+            return  # the workers could not find the routes, should they need them
+        self._held_tokens = tokens
+        for chain in self._chains:
+            held = tokens // chain.chunk_tokens
+            self._omitted |= self._shared.known_runs.select_omitted(chain.chunks, held)
 
     def is_pending(self) -> bool:
         """Return whether to wait for the lookup. Let it expire if the directory is too slow."""
@@ -203,7 +226,14 @@ class Lookup:
         return False
 
     def is_hit(self, chunk: bytes) -> bool:
-        return chunk in self.answers and self.answers[chunk].is_hit
+        return chunk in self._omitted or (chunk in self.answers and self.answers[chunk].is_hit)
+
+    def describe_source(self, hit: bytes) -> str:
+        return self.answers[self._omitted.get(hit, hit)].source
+
+    def get_routes(self, hit: bytes) -> Sequence[Route | None]:
+        """Return no routes for an omitted chunk. If the engine has lost it, its load finds them."""
+        return () if hit in self._omitted else self.answers[hit].routes
 
     def has_failed(self) -> bool:
         """Return whether the lookup has ended without showing which chunks are missing."""
@@ -239,13 +269,18 @@ class Lookup:
     def find_cached_shards(self, chunks: Iterable[bytes]) -> CachedShards:
         """Return the shards of these chunks that need no store."""
         cached: CachedShards = {}
-        for chunk in filter(self.answers.__contains__, chunks):
-            answer = self.answers[chunk]
+        is_foreign = self._chunks.foreign_prefixes.is_foreign
+        for chunk in chunks:
+            answer = self.answers.get(chunk)
             shards = self._shared.list_shards(chunk)
-            if answer.is_hit or answer.is_stored:
+            if chunk in self._omitted or (answer and answer.is_stored):
                 cached[chunk] = shards
-            elif any(answer.routes):
-                cached[chunk] = list(compress(shards, answer.routes))
+            elif answer:
+                routes = answer.routes
+                if chunk in self._to_copy:
+                    routes = [None if is_foreign(route) else route for route in routes]
+                if any(routes):
+                    cached[chunk] = list(compress(shards, routes))
         return cached
 
     def release_pins(self) -> None:
@@ -260,15 +295,64 @@ class Lookup:
         with self._chunks.measure_time("lookup"):
             end = self._tokens_max
             for chain in self._chains:
-                self._resolve(chain.chunks, is_chain=self._is_first)
-                hits = len(list(takewhile(self.is_hit, chain.chunks)))
-                end = min(end, hits * chain.chunk_tokens)
+                self._resolve_chain(chain.chunks)
+                hits = list(takewhile(self.is_hit, chain.chunks))
+                end = min(end, len(hits) * chain.chunk_tokens)
+                if self.is_confirmed:
+                    self._shared.known_runs.update(chain.chunks, self._list_joined(hits))
+                    self._select_chunks_to_copy(hits)
             if self._windowed and (end or self.is_confirmed):
                 self.hit_tokens = self._find_last_window(end)
             else:
                 self.hit_tokens = end
             if self.is_confirmed:
                 self._keep_hit(chain_end=end)
+
+    def _resolve_chain(self, chunks: Sequence[bytes]) -> None:
+        named = [chunk for chunk in chunks if chunk not in self._omitted]
+        self._undo = []
+        self._resolve(named, is_chain=self._is_first)
+        if len(named) == len(chunks):
+            return
+        if not (self.is_confirmed and self._are_omitted_chunks_usable(named)):
+            for chunk in chunks:
+                self._omitted.pop(chunk, None)
+            if self.is_confirmed:
+                self._resolve(chunks, is_chain=True, is_repeat=True)
+
+    def _are_omitted_chunks_usable(self, named: Sequence[bytes]) -> bool:
+        """Return whether the home cell's runs still have them, and no miss precedes them."""
+        omitted_before = Counter(self._omitted.values())
+        has_missed = False
+        for chunk in named:
+            answer = self.answers[chunk]
+            has_missed |= not answer.is_hit
+            if blocks := omitted_before[chunk] * self.template.blocks:
+                is_in_runs = all(route and route.first_block >= blocks for route in answer.routes)
+                if has_missed or answer.is_foreign or not is_in_runs:
+                    return False
+        return True
+
+    def _list_joined(self, hits: Sequence[bytes]) -> list[bytes]:
+        """Return the chunks that are in one run with their predecessor, in every shard.
+
+        They end at the first chunk of another cell, where the home cell's usable prefix does.
+        """
+        named = [chunk for chunk in hits if chunk not in self._omitted]
+        copies = {
+            chunk: [route and route.copy for route in self.answers[chunk].routes]
+            for chunk in takewhile(lambda each: not self.answers[each].is_foreign, named)
+        }
+        places = takewhile(bool, [copies.get(self._omitted.get(each, each)) for each in hits])
+        return list(compress(hits[1:], starmap(eq, pairwise(places))))
+
+    def _select_chunks_to_copy(self, hits: Sequence[bytes]) -> None:
+        prefixes = self._chunks.foreign_prefixes
+        foreign = [each for each in hits if each in self.answers and self.answers[each].is_foreign]
+        if self._is_first:
+            prefixes.record_lookup(foreign[-1] if foreign else None)
+        if foreign and prefixes.is_popular(foreign[-1]):
+            self._to_copy.update(foreign)
 
     def _list_window(self, end: int) -> list[bytes]:
         """Return the chunks of the windows and states at the last chunk boundary up to `end`."""
@@ -308,10 +392,11 @@ class Lookup:
         new_windows = self._list_window(chain_end) + self._list_window(self._tokens_max)
         if routes := self._list_routes(self._take_chunks_to_keep(new_windows) + used):
             self._chunks.locate([[route.group for route in routes]], chain=False)
-        if self.hit_tokens > self.local_tokens:
+        start = max(self.local_tokens, self._held_tokens)
+        if self.hit_tokens > start:
             # If not all chunks fit, the windows come first: a chain is useless without them.
             for chain in self._chains:
-                needed = chain.select_needed(self.local_tokens, self.hit_tokens)
+                needed = chain.select_needed(start, self.hit_tokens)
                 used += self._take_chunks_to_keep(needed)
             self._chunks.pin(self._list_routes(used), self._owner)
 
@@ -326,12 +411,14 @@ class Lookup:
                 self.answers[chunk].is_kept = True
         return taken
 
-    def _resolve(self, chunks: Sequence[bytes], *, is_chain: bool = False) -> None:
+    def _resolve(
+        self, chunks: Sequence[bytes], *, is_chain: bool = False, is_repeat: bool = False
+    ) -> None:
         """Get an answer for each chunk, from a concurrent request or else from the directory."""
         query = _Query()
         self._queries.append(query)
         with self._shared.lock:
-            own = [chunk for chunk in chunks if self._try_claim(chunk, query)]
+            own = [chunk for chunk in chunks if self._try_claim(chunk, query, is_repeat)]
             queries = {self.answers[chunk].query for chunk in chunks}
         try:
             if own and is_chain:
@@ -348,11 +435,11 @@ class Lookup:
             each.done.wait()
             self.is_confirmed &= each.is_confirmed
 
-    def _try_claim(self, chunk: bytes, query: _Query) -> bool:
+    def _try_claim(self, chunk: bytes, query: _Query, is_repeat: bool) -> bool:
         """Assign a chunk to `query`, unless another query's answer will do."""
         answer = self._shared.by_chunk.setdefault((self.template, chunk), Answer(query))
         self.answers[chunk] = answer
-        if not self._can_reuse(answer):
+        if is_repeat or not self._can_reuse(answer):
             answer.query = query
             answer.is_kept = False
             answer.is_stored = False
@@ -376,7 +463,7 @@ class Lookup:
         by_shard = sorted(chunks_by_shard.items())
         shards = [self._make_ids(members, shard) for shard, members in by_shard]
         if is_chain:
-            found = self._chunks.locate(shards, chain=True, needs_window=bool(self._windowed))
+            found = self._locate_chain(chunks, shards)
         else:
             found = self._chunks.probe([group for shard in shards for group in shard])
         query.is_confirmed = found.is_confirmed
@@ -390,6 +477,29 @@ class Lookup:
             if found.is_confirmed or not answer.is_hit:
                 answer.routes = routes
                 answer.is_hit = all(routes)
+                answer.is_foreign = any(map(self._chunks.foreign_prefixes.is_foreign, routes))
+
+    def _locate_chain(self, chunks: Sequence[bytes], shards: list[list[GroupId]]) -> Found:
+        """Look up a chain so that the directory counts its omitted chunks, and none twice."""
+        omitted_before = Counter(self._omitted.values())
+        # The directory restores no chunks before the first.
+        gaps = [at for at in range(1, len(chunks)) if chunks[at] in omitted_before]
+        omitted = sum(omitted_before[chunks[at]] for at in gaps)
+        corrections = self._undo
+        if omitted:
+            corrections = [Correction(omitted, omitted)] * len(shards)
+            for ids in shards:
+                self._chunks.link(ids[gaps[-1] :])
+        found = self._chunks.locate(
+            shards, chain=True, needs_window=bool(self._windowed), corrections=corrections
+        )
+        self._undo = []
+        for first in range(0, len(found.routes), len(chunks)):
+            routes = found.routes[first : first + len(chunks)]
+            usable = count_cached_prefix(routes) + omitted
+            misses = len(routes) - sum(map(bool, routes))
+            self._undo.append(Correction(-len(routes) - omitted, -usable, -misses))
+        return found
 
     def _make_ids(self, chunks: Iterable[bytes], shard: int) -> list[GroupId]:
         started_s = monotonic()

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 import pinfold
+from pinfold.processes.cells import LocalCells
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.helpers import ON_CPU, make_model
 from tests.engines.patches import LONG_LOOKUP_TIMEOUTS
@@ -67,3 +69,13 @@ def cluster_fixture(tmp_path: Path) -> Iterator[LocalCluster]:
 def long_lookup_timeouts(monkeypatch):
     for name, value in LONG_LOOKUP_TIMEOUTS.items():
         monkeypatch.setattr(name, value)
+
+
+@pytest.fixture
+def two_cells(monkeypatch):
+    """The cells `c1` and `c2`. A busy host must not make a lookup skip one."""
+    connect = partial(pinfold.connect, cell_wait_ms=2_000)
+    monkeypatch.setattr("pinfold.engines.chunks.connect", connect)
+    values = {"node.dram": "32MiB", "node.ssd": "0B"}
+    with LocalCells(2, ClusterOptions(("n1",), values=values, stores=())) as cells:
+        yield cells

@@ -19,6 +19,7 @@ from hypothesis import given, settings
 from pinfold.embed.local import LocalCache
 from pinfold.engines import batching
 from pinfold.engines.chunks import LOADS_MAX
+from pinfold.engines.foreign_prefixes import POPULAR_LOOKUPS
 from tests.engines.helpers import require_engine
 from tests.support import shard_faults
 from tests.support.engine_cluster import make_engines_connect_to_cache
@@ -370,3 +371,22 @@ def test_more_loads_than_threads_all_finish(server, monkeypatch):
     for task, targets in zip(tasks, loads, strict=True):
         assert all(bitmap_to_list(engine.query_load_result(task), keys))
         assert read_memory_object_bytes(*targets) == read_memory_object_bytes(*sources)
+
+
+def test_popular_prefix_of_another_cell_is_copied_home(adapter, two_cells):
+    def start(endpoint, **options):
+        return closing(adapter.PinfoldL2Adapter({"endpoint": endpoint, **options}))
+
+    keys = make_prompt_keys(4, ranks=2)
+    stored, loaded = (make_random_lmcache_memory_objects(len(keys)) for _ in range(2))
+    with (
+        start(two_cells.endpoint, cell="c1") as first,
+        start(two_cells.endpoint, cell="c2") as second,
+        start("c2=" + two_cells.cells["c2"].endpoint, cell="c2") as only_home,
+    ):
+        store_chunks(first, keys, stored)
+        for _ in range(POPULAR_LOOKUPS):
+            assert not any(lookup_and_lock(only_home, keys))
+            assert all(lookup_and_lock(second, keys))
+        wait_until(lambda: all(load_chunks(only_home, keys, loaded)), "the prefix is copied")
+    assert read_memory_object_bytes(*loaded) == read_memory_object_bytes(*stored)

@@ -24,6 +24,7 @@ from hypothesis import given, settings
 
 from pinfold import connect
 from pinfold.core.ids import group_id
+from pinfold.engines.foreign_prefixes import POPULAR_LOOKUPS
 from tests.engines.helpers import (
     list_run_lengths,
     make_lora,
@@ -495,3 +496,21 @@ def test_sglang_is_told_only_of_pages_that_arrived(interface):
     ):
         pool, store, load = make_page_movers(storage, interface)
         check()
+
+
+def test_popular_prefix_of_another_cell_is_copied_home(two_cells):
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
+
+    def start(endpoint, **options):
+        return closing(build_storage(endpoint, revision="1", **options))
+
+    with (
+        start(two_cells.endpoint, cell="c1") as first,
+        start(two_cells.endpoint, cell="c2") as second,
+        start("c2=" + two_cells.cells["c2"].endpoint, cell="c2") as only_home,
+    ):
+        store_pages(first)
+        for _ in range(POPULAR_LOOKUPS):
+            assert not only_home.batch_exists(KEYS)
+            second.batch_exists(["new"], HiCacheStorageExtraInfo(prefix_keys=KEYS))
+        wait_until(lambda: only_home.batch_exists(KEYS) == len(KEYS), "the prefix is copied")

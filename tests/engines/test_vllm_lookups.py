@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from pinfold import connect
+from pinfold.engines.foreign_prefixes import POPULAR_LOOKUPS
 from tests.engines.helpers import SLOW, require_engine
 from tests.engines.lookup_log import record_lookups
 from tests.support.waiting import wait_until
@@ -77,7 +78,44 @@ def test_request_makes_one_lookup_per_shard(start, lookups, path, module_cluster
     assert other.serve_cold([*DOCUMENT, 2, 3]) == [40]
     assert take_sizes(lookups) == [42, 42]
     assert other.finish(other.add(DOCUMENT)) == [40], "a hit in vLLM's own cache"
-    assert take_sizes(lookups) == [40, 40]
+    assert take_sizes(lookups) == [3, 3], "the first chunk, and the last of each run"
+
+
+def test_request_that_loses_its_held_prefix_loads_all_of_it(start, lookups):
+    engine = start(ranks=2)
+    engine.serve_cold(DOCUMENT)
+    engine.serve_cold(DOCUMENT)
+    start(ranks=2).serve_cold([*DOCUMENT, 2])
+    lookups.clear()
+    name = engine.add([*DOCUMENT, 2, 3])
+    wait_for_lookup(engine, name)
+    assert take_sizes(lookups) == [5, 5], "the lookup starts before the first step"
+    assert engine.scheduler.kv_cache_manager.reset_prefix_cache()
+    assert engine.finish(name) == [41]
+
+
+def test_next_turn_restores_a_lost_run_of_the_held_prefix(start, admin, list_groups):
+    engine = start(ranks=2)
+    engine.serve_cold(DOCUMENT)
+    engine.finish(engine.add(DOCUMENT))
+    lost = max(list_groups(), key=lambda line: line.chunks)
+    admin.evict_cache(lost.group, wait=True)
+    admin.await_gone(lost.group)
+    engine.finish(engine.add([*DOCUMENT, 2]))
+    assert engine.serve_cold([*DOCUMENT, 2]) == [41]
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_popular_prefix_of_another_cell_is_stored_at_home(start, two_cells, is_held):
+    options = {"endpoint": two_cells.endpoint, "transfer_process": False}
+    start(options | {"cell": "c1"}, ranks=2).serve_cold(DOCUMENT)
+    engine = start(options | {"cell": "c2"}, ranks=2)
+    for question in range(POPULAR_LOOKUPS):
+        prompt = [*DOCUMENT, 2 + question]
+        assert (engine.finish(engine.add(prompt)) if is_held else engine.serve_cold(prompt)) == [40]
+    home = {"endpoint": "c2=" + two_cells.cells["c2"].endpoint, "cell": "c2"}
+    only_home = start(options | home, ranks=2)
+    assert only_home.serve_cold(DOCUMENT) == [40]
 
 
 def test_burst_looks_its_common_prefix_up_once(start, lookups, monkeypatch):

@@ -78,6 +78,20 @@ def test_long_prefill_waits_for_the_hit_ahead_of_it(start, model):
     assert queue.manager.places._requests == {}
 
 
+def test_hit_keeps_its_place_after_losing_its_held_prefix(start):
+    queue = start()
+    prompt = [7] * 64
+    for _ in range(2):
+        queue.engine.finish(queue.engine.add(prompt))
+        queue.now_s += 2
+    hit, long = queue.add(prompt), queue.add(LONG)
+    assert queue.manager.get_lookup(hit).current._omitted
+    assert queue.engine.scheduler.kv_cache_manager.reset_prefix_cache()
+    assert queue.run() == []
+    assert queue.finish() == [hit, long]
+    assert queue.engine.finish(hit) == [len(prompt)]
+
+
 def test_decoding_and_short_prefills_go_on(start):
     queue = start()
     decoding = queue.add([4], max_tokens=100)

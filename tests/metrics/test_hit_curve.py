@@ -7,6 +7,7 @@ from collections import OrderedDict
 import pytest
 
 import pinfold
+from pinfold.client.chains import make_lookup_requests
 from pinfold.core.ids import group_id
 from pinfold.loops.directory.hit_curve import FACTORS, HitCurve, compute_estimated_hit_rates
 from pinfold.metrics import METRICS
@@ -90,3 +91,30 @@ def test_status_and_metrics_follow_live_traffic_in_runs_and_shards(capfd):
     chunks = series["pinfold_estimate_chunks_total"]
     rates = {size[0]: 1 - counters[misses[size]] / counters[chunks[size]] for size in chunks}
     assert rates == pytest.approx(exact, abs=0.02)
+
+
+@pytest.mark.processes
+def test_estimate_sees_the_chunks_that_a_lookup_omits():
+    """If they were not renewed, the new prompts would displace them from the simulated caches."""
+    held = [f"held/{at}" for at in range(16)]
+    keys = make_keys(held)
+    ends = group_id(keys[0]), group_id(keys[-1])
+    abridged = make_lookup_requests(ends, "", True, correction=(14, 14, 0))
+    chains = []
+    options = ClusterOptions(("n1",), values={"node.dram": "1MiB", "node.ssd": "0"}, stores=())
+    with (
+        LocalCluster(options) as cluster,
+        pinfold.connect(cluster.endpoint, attempt_ms=5_000) as cache,
+    ):
+        cache.store_chain(keys, [[b"kv"]] * len(keys), run=32)
+        for number in range(21):
+            new = [f"{number}/{at}" for at in range(32)]
+            chains += [held, new]
+            if number % 10:
+                cache._run_requests(abridged, 0)
+            else:
+                cache.find_prefix(keys)
+            cache.find_prefix(make_keys(new))
+        exact = compute_exact_rates(chains, cache.status().nodes[0].capacity)
+        rates = compute_estimated_hit_rates(dict(cache.status().counters))
+    assert rates["1"] == pytest.approx(exact["1"])

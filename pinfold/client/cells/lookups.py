@@ -102,9 +102,11 @@ class _Findings:
 
     def ask(self, cells: CellOfGroup, *, counted: bool) -> Plan[None]:
         parts = group_by_cell(cells.items())
-        steps = {}
+        steps: dict[Cell, Ask | Do] = {}
         for cell, groups in parts.items():
             part = evolve(self._body, groups=groups, prefix=False, counted=counted)
+            if isinstance(part, Locate) and (steps or not counted):
+                part.correction = ()  # it applies once, in the first cell that counts the lookup
             steps[cell] = Ask(part) if isinstance(part, Locate) else Do(part)
         for cell, outcome in (yield steps).items():
             if isinstance(outcome, Done):

@@ -237,8 +237,10 @@ class PinfoldStorage(HiCacheStorage):
     ) -> int:
         """Mark a pool's pages and their prefix as used, and count the leading cached pages."""
         prefix = _get_prefix_keys(extra_info)
-        chain = self._make_ids(prefix + keys, pool)
+        pages = prefix + keys
+        chain = self._make_ids(pages, pool)
         found = self._chunks.locate([chain], chain=True, needs_window=needs_window)
+        self._chunks.copy_popular_prefix(found.routes, lambda at: self._make_key(pages[at], pool))
         routes = found.routes[len(prefix) :]
         self._chunks.count_outcomes("hit" if route else "miss" for route in routes)
         return count_cached_prefix(routes)

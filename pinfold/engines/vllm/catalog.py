@@ -145,6 +145,8 @@ class Catalog:
 
     medium = Medium.STORAGE
     identity: Identity
+    block_pool: Any = None
+    """vLLM's own prefix cache, if a connector has passed it on."""
 
     def _open(
         self,
@@ -180,6 +182,7 @@ class Catalog:
             revision_file=options.revision_file,
         )
         self._chunks = Chunks(**options.describe_connection(path), health=options.get_health())
+        self._chunks.may_copy = self.may_store
         self._chunks.log_data_path(log)
         self._answers = SharedAnswers(self._chunks, self._list_shards)
         self._prompts: dict[str, Prompt] = {}
@@ -256,7 +259,7 @@ class Catalog:
     def start_lookup(self, request: Any, groups: Sequence[Any], *, is_handoff: bool) -> None:
         """Look up a new request's whole prompt.
 
-        That includes the chunks that vLLM has itself, which would otherwise be evicted as unused.
+        That includes the runs that vLLM has itself, which would otherwise be evicted as unused.
         """
         make_template = partial(self._make_key_template, request.request_id)
         prompt = self.get_request_lookup_record(request.request_id)
@@ -264,7 +267,7 @@ class Catalog:
         if is_handoff:
             self.start_handoff_wait(request.request_id, prompt.lookup.list_handoff_chunks())
         else:
-            prompt.lookup.start()
+            prompt.lookup.start(block_pool=self.block_pool)
 
     def start_handoff_wait(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
 from itertools import count
@@ -60,6 +61,19 @@ class RequestLookup:
         has_window = any(group.sliding_window_size_in_chunks for group in self._groups)
         return tokens - 1 if has_window else tokens
 
+    def _count_held_tokens(self, block_pool: Any) -> int:
+        """Predict vLLM's own hit, without changing its cache. A wrong guess loses no hit."""
+        if any(group.sliding_window_size_in_chunks for group in self._groups):
+            return 0  # that hit depends on windows and states, which no bisection finds
+        first = self._groups[0]
+        hashes = self._request.block_hashes[first.hashes_per_chunk - 1 :: first.hashes_per_chunk]
+        indexes = [group.group_idx for group in self._groups]
+        # vLLM evicts a prompt's blocks from its end.
+        held = bisect(
+            hashes, False, key=lambda each: not block_pool.get_cached_block(each, indexes)
+        )
+        return int(held * first.tokens_per_chunk)
+
     def list_handoff_chunks(self) -> list[bytes]:
         """Return the chunks that restore the whole prompt."""
         tokens = self._count_loadable_tokens()
@@ -68,8 +82,11 @@ class RequestLookup:
             chunks += each.select_needed(0, tokens - tokens % each.chunk_tokens)
         return chunks
 
-    def start(self, earlier_end: int = 0) -> None:
-        """Start a lookup. With `earlier_end`, continue the search for a window at that token."""
+    def start(self, earlier_end: int = 0, *, block_pool: Any = None) -> None:
+        """Start a lookup. With `earlier_end`, continue the search for a window at that token.
+
+        At a request's arrival, vLLM's `block_pool` shows which prefix needs no routes.
+        """
         previous = self.current
         self.release_pins()
         self.current = None
@@ -84,6 +101,8 @@ class RequestLookup:
         tokens_max = earlier_end or self._count_loadable_tokens()
         lookup = Lookup(self._shared, owner, template, sequences, tokens_max, is_first=is_first)
         lookup.local_tokens = self._local_tokens
+        if block_pool is not None:
+            lookup.omit_held_prefix(self._count_held_tokens(block_pool))
         if earlier_end and previous is not None and not is_first:
             lookup.answers |= previous.answers
         lookup.result = self._threads.submit(lookup.run)
