@@ -21,7 +21,7 @@ containers      loads of an engine in its own container, against a host process 
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
 deletions       a node's steps with 1,000 and with 100,000 deletions that its storage refuses
-cells           directory CPU of two cells against one
+fleet           the busiest directory's CPU time per recorded request, with one to eight cells
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
 first_token     a small transformer's time to first token from each tier, for `make gpu`
@@ -65,7 +65,7 @@ SECTIONS = (
     "usable_hits",
     "page_cost",
     "deletions",
-    "cells",
+    "fleet",
     "hot_chain",
     "slow_store",
     "first_token",

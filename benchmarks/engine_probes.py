@@ -26,6 +26,8 @@ SHARED_FILES = (
     "benchmarks/clusters.py",
     "benchmarks/delayed_link.py",
     "benchmarks/engine_probes.py",
+    "benchmarks/fleet_cell.py",
+    "benchmarks/fleet_requests.py",
     "tests/engines/modelless.py",
 )
 
@@ -49,9 +51,11 @@ def _find_python_with_engines() -> str:
 
 
 @contextmanager
-def _start_program(tree: str, module: str, *args: str) -> Iterator[subprocess.Popen[str]]:
+def _start_program(
+    python: str, tree: str, module: str, *args: str
+) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(
-        [_find_python_with_engines(), "-Wignore", "-m", f"benchmarks.{module}", *args],
+        [python, "-Wignore", "-m", f"benchmarks.{module}", *args],
         cwd=tree,
         env=os.environ | ON_CPU | {"PYTHONPATH": tree, "VLLM_LOGGING_LEVEL": "ERROR"},
         stdin=subprocess.PIPE,
@@ -80,13 +84,17 @@ def _wait_until_ready(process: subprocess.Popen[str]) -> Probe:
 
 
 @contextmanager
-def start_probes(module: str, *args: str) -> Iterator[tuple[Probe, Probe]]:
-    """Yield this checkout's probe and the release's. Raises NotInstalledError."""
+def start_probes(module: str, *args: str, python: str = "") -> Iterator[tuple[Probe, Probe]]:
+    """Yield this checkout's probe and the release's. Raises NotInstalledError.
+
+    A program that needs no engine can name another `python`.
+    """
+    python = python or _find_python_with_engines()
     tree = find_released_tree()
     for name in (*SHARED_FILES, f"benchmarks/{module}.py"):
         shutil.copy(ROOT / name, Path(tree, name))
     with (
-        _start_program(str(ROOT), module, *args) as ours,
-        _start_program(tree, module, *args) as released,
+        _start_program(python, str(ROOT), module, *args) as ours,
+        _start_program(python, tree, module, *args) as released,
     ):
         yield _wait_until_ready(ours), _wait_until_ready(released)

@@ -17,6 +17,8 @@ from benchmarks import __main__ as command
 from benchmarks import (
     busy_engine,
     engine_load,
+    fleet,
+    fleet_requests,
     full_cache,
     growth,
     hot_chain,
@@ -264,6 +266,29 @@ def test_loads_benchmark_fails_for_a_regression(monkeypatch, speed, failures) ->
     monkeypatch.setattr(loads, "find_released_tree", lambda: "old")
     monkeypatch.setattr(loads, "run_in_tree", lambda tree, *_: [1 if tree == "old" else speed])
     assert len(loads.run(loads.FULL).failures) == failures
+
+
+@pytest.mark.parametrize(
+    ("ours", "released_ms", "failures"),
+    [((5, 100), 5, 0), ((5, 100), 4, 1), ((5, 90), 5, 1), ((11, 100), 11, 1)],
+)
+def test_fleet_fails_for_cost_lost_hits_or_useless_cells(ours, released_ms, failures) -> None:
+    results = {
+        fleet.Case("Agent", "sticky", 1): [fleet.Result(20, 100)] * 2,
+        fleet.Case("Agent", "sticky", 8): [fleet.Result(*ours), fleet.Result(released_ms, 100)],
+    }
+    assert len(fleet.list_failures(results)) == failures
+
+
+def test_fleet_balances_conversations_and_keeps_their_turns_apart() -> None:
+    conversations = [[(user + turn, [turn]) for turn in range(3)] for user in range(16)]
+    requests = fleet_requests.route_requests(conversations, is_sticky=True)
+    assert sorted(each.engine for each in requests) == sorted([*range(8)] * 6)
+    waves = fleet_requests.split_into_waves(requests)
+    assert all(len({each.conversation for each in wave}) == len(wave) <= 8 for wave in waves)
+    for user in range(16):
+        turns = [each.prompt for wave in waves for each in wave if each.conversation == user]
+        assert turns == [[0], [1], [2]]
 
 
 @pytest.mark.parametrize(("share", "failures"), [(0.26, 0), (0.5, 2)])
