@@ -75,7 +75,7 @@ class DirectoryState:
     """Per group, `GroupRecord.unknown_fields`, if it has any."""
 
     # The parts, each with the modules that own it.
-    membership: Membership = part(Membership, "handlers/membership")
+    membership: Membership = part(Membership, "handlers/membership", "handlers/retirement")
     leases: Leases = part(Leases, "records/leases", "records/holds")
     waits: Waits = part(Waits, "handlers/queries")
     admission: Admission = part(Admission, "handlers/admission")
