@@ -394,7 +394,7 @@ def run_drain_command(
         if forget and any(line.draining for line in _fetch_node_lines(conn, name)):
             raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
         if not (off or forget):
-            _warn_if_last_node(conn, name)
+            _warn_of_lost_groups(conn, name)
         if stall:
             outcome = _wait_while_drain_advances(
                 cli, conn, name, accepted.copies, started_ms, stall
@@ -405,24 +405,30 @@ def run_drain_command(
     cli.print_result(document, lambda: [f"{node} {outcome}, {accepted.copies} copies at the start"])
 
 
-def _warn_if_last_node(conn: CliConnection, node: NodeName) -> None:
-    """Warn on stderr, also with --json, if no other node of the cell can take the groups now."""
+def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
+    """Warn on stderr, also with --json, if the node's groups cannot move to another node now."""
     try:
         report = conn.fetch_status()
     except CallFailed:  # a node's key may not use `status`, and the drain has begun in any case
         return
     for line in find_node_lines(report, node):
-        cell, _ = split_node_name(line.node)
-        in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
-        others = [each for each in in_cell if not (each.draining or each.store)]
-        if not line.alive or any(each.alive for each in others):
-            continue
-        outcome = "the drain evicts the groups that no shared store takes"
-        if others:
-            names = abbreviate_names([each.node for each in others])
-            outcome = f"unless {names} returns within directory.absent_limit, {outcome}"
-        warning = f"warning: {line.node} was the last node in service: {outcome}"
-        click.echo(escape_unprintable(warning), err=True)
+        if risk := _describe_drain_risk(report, line):
+            click.echo(escape_unprintable(f"warning: {line.node} {risk}"), err=True)
+
+
+def _describe_drain_risk(report: answers.StatusReport, line: answers.NodeLine) -> str:
+    if not line.alive:
+        return "is down, so its copies cannot move: start it, or pass --forget" * bool(line.copies)
+    cell, _ = split_node_name(line.node)
+    in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
+    others = [each for each in in_cell if not (each.draining or each.store)]
+    if any(each.alive for each in others):
+        return ""
+    outcome = "the drain evicts the groups that no shared store takes"
+    if others:
+        names = abbreviate_names([each.node for each in others])
+        outcome = f"unless {names} returns within directory.absent_limit, {outcome}"
+    return f"was the last node in service: {outcome}"
 
 
 @_explain_lost_contact("drain")
