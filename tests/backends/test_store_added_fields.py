@@ -102,10 +102,10 @@ def test_only_records_with_newer_fields_have_the_newer_format(writes: list[Any])
 
 
 def test_known_defaults_are_written_before_an_unknown_field() -> None:
-    stored = [8, ["c1", [], "", "later"]]
+    stored = [8, ["c1", [], "", 0, "later"]]
     assert encode("marks", evolve(decode("marks", stored), cluster="c2")) == [
         8,
-        ["c2", [], "", "later"],
+        ["c2", [], "", 0, "later"],
     ]
 
 
