@@ -23,7 +23,7 @@ check_new_seeds() { run_make new-seeds; }
 # All engine tests, with the quarter of the differential seeds that the version selects.
 part engines
 files pinfold/engines/ pinfold/client/ backends/tensors.py examples/ tests/engines/ specs/compatibility.md
-code_blocks README.md docs/embedding.md docs/engines/
+code_blocks README.md docs/embedding.md docs/engines/ docs/operations/planning.md
 uses_version
 check_engines() {
   has etcd || install_debian_tools

@@ -5,7 +5,6 @@ import tempfile
 
 from plumbing import Rpc, SqliteStore
 
-from pinfold import CallFailed
 from pinfold.embed import ClientEndpoint, DirectoryEndpoint, Key, Layout, NodeEndpoint, serve
 
 
@@ -46,7 +45,7 @@ async def main(manager):
         blocks = [b"k" * (2 << 20), b"v" * (2 << 20)]
         await cache.put_cache(key, blocks, node="w1")
         moved = await cache.bring_chain([key], "w2", move=True)
-        assert not any(isinstance(each, CallFailed) for each in moved), moved
+        assert not any(isinstance(each, Exception) for each in moved), moved
         pinned = await cache.pin_cache(key)
         for name in ("w1", "directory"):
             await manager.kill(name)

@@ -519,7 +519,7 @@ def test_doctor_names_a_node_with_a_missing_disk(cli: Cli, cluster: LocalCluster
             with pytest.raises(CallFailed):
                 cache.get_cache(key)
             wait_until(
-                lambda: "n1 is stuck: reads of SSD fail" in cli("doctor").out,
+                lambda: "n1: stuck: reads of SSD fail" in cli("doctor").out,
                 "doctor reports the failing SSD",
             )
         finally:

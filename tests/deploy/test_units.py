@@ -121,7 +121,8 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
     store.mkdir(parents=True)
     config.write_text(f'{config.read_text()}[stores.shared]\npath = "{store}"\n')
     with start_unit("pinfold-node@.service", "n1", tmp_path) as node_notification:
-        assert {node_notification(), node_notification(), node_notification()} == {"WATCHDOG=1"}, (
+        signs_of_life = {node_notification() for _ in range(4)}
+        assert signs_of_life == {"WATCHDOG=1", "EXTEND_TIMEOUT_USEC=180000000"}, (
             "the node is alive, but not ready without a directory"
         )
         with start_unit("pinfold-directory.service", "", tmp_path) as directory_notification:
