@@ -19,7 +19,7 @@ REQUESTS_MIN: Final = 2
 
 
 def open_lane(state: ClientState, config: ClientConfig, lane_id: LaneId, now: int) -> Lane:
-    """Return a lane. After a pause it starts anew, because others may now be using its link."""
+    """Return a lane. A pause resets its window, because others may now use its link."""
     lane = state.lanes.get(lane_id)
     since = now - config.node_attempt_ms
     if lane is None or not _is_in_use(lane, since):

@@ -418,7 +418,8 @@ def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
 
 def _describe_drain_risk(report: answers.StatusReport, line: answers.NodeLine) -> str:
     if not line.alive:
-        return "is down, so its copies cannot move: start it, or pass --forget" * bool(line.copies)
+        risk = "is down, so its copies cannot move: start it, or pass --forget"
+        return risk if line.copies else ""
     cell, _ = split_node_name(line.node)
     in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
     others = [each for each in in_cell if not (each.draining or each.store)]
