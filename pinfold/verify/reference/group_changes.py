@@ -200,7 +200,9 @@ def _note_gaps_in_chains(model: ModelState, changed: list[GroupId], view: View) 
     for key in changed:
         if model.view.is_live(key) and not view.is_live(key):
             entry = model.entries[key]
-            if entry.content and not entry.is_unwanted:
+            # One tick can seal a group from its node's inventory, and then find it expired.
+            is_sealed = entry.content or (key in view.groups and view.groups[key].manifest)
+            if is_sealed and not entry.is_unwanted:
                 removed += model.view.groups[key].spec.chunks
     for key, group in model.view.groups.items():
         if group.spec.parent in removed and key in model.entries:
