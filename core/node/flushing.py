@@ -12,6 +12,7 @@ from pinfold.core.ids import SLOT_BYTES, CopyId
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.local_moves import MOVE_CANDIDATES_MAX, is_local_move, start_local_move
 from pinfold.core.node.state import (
+    MovePurpose,
     NodeState,
     OpKind,
     Stage,
@@ -114,7 +115,7 @@ def flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
             continue
         for tier in state.spares:
             if count_unoccupied_slots(ctx, tier) >= copy.spec.slots and start_local_move(
-                ctx, copy, copy.places[0], tier, exempt=True
+                ctx, copy, copy.places[0], tier, MovePurpose.FLUSH
             ):
                 break
         else:

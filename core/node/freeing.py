@@ -37,6 +37,7 @@ from pinfold.core.node.state import (
     Copy,
     LocalMove,
     Medium,
+    MovePurpose,
     NodeState,
     OpKind,
     Place,
@@ -403,8 +404,9 @@ def fall_back_to_spare_instance(
     allocation = ctx.allocate_instance(copy.id, copy.spec, target)
     if allocation is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
+    purpose = MovePurpose.RECOVERY if bad else MovePurpose.TIERING
+    move = LocalMove(copy.id, source, target, purpose, copy.spec.slots)
     # A copy has one move at a time. One between memory tiers stays, but loses its new instance.
-    move = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
     ctx.state.moves.setdefault(copy.id, move)
     for other in copy.places:
         if other.stage is Stage.FILLING:

@@ -18,7 +18,7 @@ from pinfold.core.node.allocator import (
     slots_per_page,
     split_into_pages,
 )
-from pinfold.core.node.state import NodeConfig, NodeState, OpKind, Stage
+from pinfold.core.node.state import MovePurpose, NodeConfig, NodeState, OpKind, Stage
 from pinfold.core.reports import Condition
 
 NodeCheck = Callable[[NodeState, NodeConfig], None]
@@ -148,7 +148,7 @@ def check_slot_counters(state: NodeState, _config: NodeConfig) -> None:
 
 def check_tier_moves_within_limit(state: NodeState, config: NodeConfig) -> None:
     """CAP-1: check that only moving copies occupy two tiers, within the `local_moves_max` limit."""
-    limited = sum(not move.exempt for move in state.moves.values())
+    limited = sum(move.purpose is MovePurpose.TIERING for move in state.moves.values())
     _require(limited <= config.local_moves_max, "CAP-1", f"{limited} local moves")
     if state.started:
         for copy in state.copies.values():

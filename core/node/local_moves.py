@@ -7,6 +7,11 @@ move loses no data.
 
 A copy promoted from a file keeps that file, because memory does not survive a restart: the source
 becomes SPARE instead of RETIRING.
+
+    Purpose    Started by                      Result                  Within `local_moves_max`
+    TIERING    a promotion or a demotion       the target is read      yes
+    FLUSH      write-behind or a shutdown      the target is a SPARE   no
+    RECOVERY   a lost or corrupt instance      its SPARE is read       no
 """
 
 from __future__ import annotations
@@ -26,6 +31,7 @@ from pinfold.core.node.guards import is_copy_locked_in_its_tier
 from pinfold.core.node.state import (
     Copy,
     LocalMove,
+    MovePurpose,
     OpKind,
     Place,
     Stage,
@@ -46,7 +52,11 @@ A copy is skipped if it is guarded or fits in no slower tier. Demotion starts wi
 
 
 def start_local_move(
-    ctx: StepContext, copy: Copy, source: Place, tier: Tier, *, exempt: bool = False
+    ctx: StepContext,
+    copy: Copy,
+    source: Place,
+    tier: Tier,
+    purpose: MovePurpose = MovePurpose.TIERING,
 ) -> bool:
     if tier in ctx.state.unwritable_tiers:
         return False
@@ -57,7 +67,7 @@ def start_local_move(
     copy_id = copy.id
     source_tier = source.instance.tier
     ctx.set_copy_record(evolve(copy, places=(*copy.places, target)))
-    ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)
+    ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, purpose, copy.spec.slots)
     job = ctx.begin_storage_op(
         OpKind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier))
     )
@@ -140,4 +150,5 @@ def is_local_move(op: StorageOp, copy: CopyId) -> bool:
 
 def is_write_behind(ctx: StepContext, move: LocalMove) -> bool:
     """Return whether a move only writes a spare, and so frees no memory."""
-    return move.exempt and move.copy in ctx.state.unwritten
+    # A copy that is freed meanwhile leaves `unwritten`, and the end of its move does free memory.
+    return move.purpose is MovePurpose.FLUSH and move.copy in ctx.state.unwritten

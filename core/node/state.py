@@ -397,6 +397,14 @@ class CopyJob:
     tries: int = 0
 
 
+class MovePurpose(IntEnum):
+    """Why a copy moves between local tiers. `local_moves.py` has a table of the differences."""
+
+    TIERING = 0
+    FLUSH = 1
+    RECOVERY = 2
+
+
 @define
 class LocalMove:
     """A move of a copy between local tiers, during which it has two instances."""
@@ -404,10 +412,7 @@ class LocalMove:
     copy: CopyId
     source: Tier
     target: Tier
-    exempt: bool = False
-    """True if the move does not count toward `local_moves_max`. That is the case when a spare
-    replaces a lost or corrupt instance, and when the node flushes its memory to disk.
-    """
+    purpose: MovePurpose = MovePurpose.TIERING
     slots: int = 0
 
 

@@ -34,6 +34,7 @@ from pinfold.core.node.local_moves import MOVE_CANDIDATES_MAX, is_write_behind, 
 from pinfold.core.node.state import (
     Copy,
     LocalMove,
+    MovePurpose,
     NodeState,
     Place,
     Stage,
@@ -263,7 +264,7 @@ def _turn_write_behind_into_demotion(ctx: StepContext, copy_id: CopyId, target: 
         return False
     if any(guard.copy == copy_id for guard in ctx.state.guards.values()):
         return False  # its reader would keep the memory occupied
-    ctx.state.moves[copy_id] = evolve(move, exempt=False)
+    ctx.state.moves[copy_id] = evolve(move, purpose=MovePurpose.TIERING)
     return True
 
 

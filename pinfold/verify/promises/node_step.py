@@ -9,7 +9,15 @@ from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.commands import Spec
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.node import Node
-from pinfold.core.node.state import Copy, CopyJob, LocalMove, NodeState, Stage, TierRoom
+from pinfold.core.node.state import (
+    Copy,
+    CopyJob,
+    LocalMove,
+    MovePurpose,
+    NodeState,
+    Stage,
+    TierRoom,
+)
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.rules import RuleSet
 
@@ -102,7 +110,7 @@ class NodeStep:
         return [
             move
             for move in self.after.moves.values()
-            if not move.exempt
+            if move.purpose is MovePurpose.TIERING
             if move != self.before.moves.get(move.copy) or move.copy in cloned
         ]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pinfold.core import events, orders
 from pinfold.core.commands import Spec
 from pinfold.core.ids import SLOT_BYTES, Reason, Tier
-from pinfold.core.node.state import LocalMove, NodeState, OpKind, Stage
+from pinfold.core.node.state import LocalMove, MovePurpose, NodeState, OpKind, Stage
 from pinfold.verify.promises.node_step import (
     NodeStep,
     find_stage,
@@ -70,7 +70,11 @@ def check_moves_keep_their_limits(step: NodeStep) -> None:
     for key in state.moves:
         is_running = key in state.copies and len(state.copies[key].places) > 1
         require(is_running, "TIER-1", "the finished move of {} counts toward the limits", key)
-    sizes = [move.slots * SLOT_BYTES for move in state.moves.values() if not move.exempt]
+    sizes = [
+        move.slots * SLOT_BYTES
+        for move in state.moves.values()
+        if move.purpose is MovePurpose.TIERING
+    ]
     require(len(sizes) <= step.config.local_moves_max, "TIER-1", "too many moves run")
     # The last move may cross the limit.
     require(sum(sizes[:-1]) < step.config.local_moves_bytes, "TIER-1", "too many bytes move")

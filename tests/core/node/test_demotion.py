@@ -8,7 +8,7 @@ from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseIns
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import NodeName, Reason, Tier
 from pinfold.core.node import tier_space, tiering
-from pinfold.core.node.state import LocalMove, OpKind, Place, Stage, TierRoom
+from pinfold.core.node.state import LocalMove, MovePurpose, OpKind, Place, Stage, TierRoom
 from pinfold.core.reports import CopyLost, Freed, TierChanged
 from tests.support.bare_node import (
     C1,
@@ -339,7 +339,7 @@ def test_demotion_of_a_promoted_copy_only_releases_memory():
     ctx = make_context()
     add_copy(ctx, C1, PROMOTED)
     assert demote_one(ctx)
-    assert ctx.state.moves == {C1: LocalMove(C1, DRAM, SSD, False, 2)}
+    assert ctx.state.moves == {C1: LocalMove(C1, DRAM, SSD, MovePurpose.TIERING, 2)}
     assert take_outputs(ctx) == [TierChanged(C1, SSD), ReleaseInstance(1, make_instance(C1))]
 
 

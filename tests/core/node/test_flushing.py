@@ -7,7 +7,7 @@ from pinfold.core.effects import CloneInstance, Ready, ReleaseInstance
 from pinfold.core.ids import Reason, Tier
 from pinfold.core.node import flushing, tiering
 from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
-from pinfold.core.node.state import LocalMove, OpKind, Stage, StorageOp, TierRoom
+from pinfold.core.node.state import LocalMove, MovePurpose, OpKind, Stage, StorageOp, TierRoom
 from pinfold.core.reports import Condition, Heartbeat
 from tests.support.bare_node import (
     C1,
@@ -196,7 +196,9 @@ def test_flush_passes_over_copies_that_need_no_write_or_must_wait():
     add_copy(ctx, freeing, {DRAM: RETIRING}, condition=Condition.FREEING)
     ctx.state.flush_queue = [C1, C2, C3, C4, C5, freeing, make_copy_id(9)]
     tiering.rebalance_tiers(ctx)
-    assert list(ctx.state.moves.values()) == [LocalMove(c, DRAM, SSD, True, 2) for c in (C5, C1)]
+    assert list(ctx.state.moves.values()) == [
+        LocalMove(c, DRAM, SSD, MovePurpose.FLUSH, 2) for c in (C5, C1)
+    ]
     assert ctx.state.flush_queue == [C2, C3]
 
 

@@ -8,7 +8,7 @@ from pinfold.core.effects import Instance, LoadBlocks, ReleaseInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Reason
 from pinfold.core.node import freeing
-from pinfold.core.node.state import LocalMove, PendingSeal, ReleaseRetry
+from pinfold.core.node.state import LocalMove, MovePurpose, PendingSeal, ReleaseRetry
 from pinfold.core.reports import CopyLost, Freed, TierChanged
 from tests.support.bare_node import (
     C1,
@@ -226,7 +226,9 @@ def test_bad_instance_loses_its_copy_only_if_no_other_is_complete(before, tier, 
     assert [each for each in take_outputs(ctx) if not isinstance(each, ReleaseInstance)] == facts
     assert (get_stages(ctx, C1), ctx.state.copies[C1].free_ordered) == (after, False)
     assert ctx.state.moves == (
-        {C1: LocalMove(C1, DRAM, SSD, True, 2)} if after.get(SSD) is VERIFIED else {}
+        {C1: LocalMove(C1, DRAM, SSD, MovePurpose.RECOVERY, 2)}
+        if after.get(SSD) is VERIFIED
+        else {}
     )
 
 

@@ -18,6 +18,7 @@ from pinfold.core.node.state import (
     CopyJob,
     Guard,
     LocalMove,
+    MovePurpose,
     NodeState,
     OpKind,
     PendingSeal,
@@ -90,7 +91,10 @@ def make_busy_state() -> NodeState:
         6: StorageOp(6, OpKind.RELEASE, RELEASED, SSD, 0),
     }
     state.guard_counts = {(READ, DRAM): 3, (MOVED, DRAM): 1, (RETIRED, DRAM): 1}
-    state.moves = {MOVED: LocalMove(MOVED, DRAM, SSD), READ: LocalMove(READ, SSD, DRAM, True)}
+    state.moves = {
+        MOVED: LocalMove(MOVED, DRAM, SSD),
+        READ: LocalMove(READ, SSD, DRAM, MovePurpose.RECOVERY),
+    }
     state.jobs = {
         FETCHED: CopyJob(FETCHED, b"m", 9, C9, token="fetch", retry_at=1),
         SPILLED: CopyJob(SPILLED, b"m", 9, READ, storing_mask=1),
@@ -150,7 +154,7 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
         ("CAP-1", "DRAM: quarantined 1, found 2", edit("slots", DRAM, quarantined=1)),
     ],
     invariants.check_tier_moves_within_limit: [
-        ("CAP-1", "2 local moves", edit("moves", READ, exempt=False)),
+        ("CAP-1", "2 local moves", edit("moves", READ, purpose=MovePurpose.TIERING)),
         ("CAP-1", "two tiers", drop("moves", MOVED)),
     ],
     invariants.check_spare_instances_fit_free_space: [

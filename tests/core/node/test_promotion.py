@@ -7,7 +7,7 @@ from pinfold.core import events, orders
 from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import Tier
 from pinfold.core.node import tiering
-from pinfold.core.node.state import LocalMove, TierRoom
+from pinfold.core.node.state import LocalMove, MovePurpose, TierRoom
 from tests.support.bare_node import (
     C1,
     C2,
@@ -172,7 +172,7 @@ def test_outdated_promotions_are_dropped_and_one_without_space_waits():
     assert len(ctx.state.promotions) == 7  # orders come first
     ctx.state.admission_queue.clear()
     tiering._start_promotions(ctx)
-    assert ctx.state.moves == {C5: LocalMove(C5, SSD, DRAM, False, 2)}
+    assert ctx.state.moves == {C5: LocalMove(C5, SSD, DRAM, MovePurpose.TIERING, 2)}
     assert list(ctx.state.promotions) == [large]
 
 
