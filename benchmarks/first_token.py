@@ -20,6 +20,7 @@ from benchmarks.measure import (
 )
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.system.callbacks import do_nothing
 
 LAYERS = 8
 HEADS = 8
@@ -55,7 +56,7 @@ def run(size: RunSize) -> SectionResult:
         toy([*tokens, 1])
 
     def make_load_and_decode_call(
-        cache: Any, before: Callable[[], object] = int
+        cache: Any, before: Callable[[], object] = do_nothing
     ) -> Callable[[], None]:
         def load_and_decode() -> None:
             before()

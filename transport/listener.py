@@ -83,7 +83,7 @@ class Listener(Dialer):
         store_id: str = "",
         limits: Limits = LIMITS,
         memory: int = -1,
-        can_read: Callable[[str], bool] = bool,
+        can_read: Callable[[str], bool] = lambda peer: peer != "",
         key: KeyPair | None = None,
         allowlist: Allowlist | None = None,
         plain: bool = False,

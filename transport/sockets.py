@@ -37,6 +37,7 @@ from zmq.utils.monitor import recv_monitor_message
 from zmq.utils.z85 import decode as decode_z85
 
 from pinfold.core.errors import WorldError
+from pinfold.system.callbacks import do_nothing
 from pinfold.transport.base import CannotBind, CannotConnect, Limits
 from pinfold.transport.keys import KeyPair, decode_key, encode_key, public_key_of, strip_public_key
 from pinfold.transport.queues import (
@@ -223,7 +224,7 @@ class _ZmqSocket:
             raise error_type(f"cannot create a socket: {error}") from error
         _configure_socket(self.socket, limits)
         self.monitor: _Socket | None = None
-        self.on_send: Callable[[Any], object] = id
+        self.on_send: Callable[[Any], object] = do_nothing
         """Called with the socket at each send, so that the `Selector` queries its readiness
         again.
         """

@@ -28,6 +28,7 @@ from pinfold.core.directory.state import SELF_KEY, Meta, Restored
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import MARKS, META, PURGES, RESTORED, TENANTS, Write
 from pinfold.core.evolve import evolve
+from pinfold.system.callbacks import return_zero
 
 CEILING_HEADROOM: Final = 2**18
 """The minimum distance from the current revision to a new ceiling.
@@ -69,7 +70,7 @@ class CeilingStore(MetadataStore):
         on_error: Callable[[str], object],
         headroom: int = CEILING_HEADROOM,
         run_in_background: BackgroundRunner | None = None,
-        next_floor: Callable[[], int] = int,
+        next_floor: Callable[[], int] = return_zero,
     ) -> None:
         self._next_floor = next_floor
         self._inner = inner

@@ -45,6 +45,7 @@ from pinfold.backends.metadata.records import RecordCodec
 from pinfold.backends.metadata.validation import Schema
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.progress import report_progress
 
 BACKPRESSURE_S: Final = 0.25
@@ -89,7 +90,7 @@ class EtcdStore(MetadataStore):
         election: Election | None = None,
         history_s: float = 120,
         compact: bool = True,
-        on_error: Callable[[str], object] = str,
+        on_error: Callable[[str], object] = do_nothing,
     ) -> None:
         self.etcd = etcd
         self._codec = RecordCodec(schema, check=check, versions=versions)

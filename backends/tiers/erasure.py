@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from pinfold.backends.tier import TierError
 from pinfold.core.ids import SLOT_BYTES, Runs
+from pinfold.system.callbacks import do_nothing
 
 WINDOW_SLOTS: Final = 1_024
 """The most slots that are zeroed while writers wait."""
@@ -88,7 +89,9 @@ def _list_slots(pieces: ByteRanges) -> list[range]:
 class Eraser:
     """Calls `erase_freed` of the tiers that have it, in a thread, because a disk may hang."""
 
-    def __init__(self, tiers: Iterable[Any], on_error: Callable[[str], object] = str) -> None:
+    def __init__(
+        self, tiers: Iterable[Any], on_error: Callable[[str], object] = do_nothing
+    ) -> None:
         self._calls = [tier.erase_freed for tier in tiers if hasattr(tier, "erase_freed")]
         self._on_error = on_error
         self._thread = Thread()

@@ -40,6 +40,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Runs
 from pinfold.core.requests import Payload
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic
 
 try:
@@ -144,7 +145,7 @@ class HbmTier(VolatileTier):
         *,
         engine: Callable[[], CopyEngine] | None = None,
         timeout_s: float = DEVICE_TIMEOUT_S,
-        on_device_lost: Callable[[str], object] = str,
+        on_device_lost: Callable[[str], object] = do_nothing,
     ) -> None:
         super().__init__()
         self._on_device_lost = on_device_lost

@@ -29,6 +29,7 @@ from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_na
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic, wall_time
 
 NAMES_PER_PAGE: Final = 2_000
@@ -75,7 +76,7 @@ class SharedStore(FileTier):
             import_module(".compression", __package__)  # fail at startup if zstandard is missing
         self._compress = compress
         self.scrub_ms = 0
-        self.on_corrupt: Callable[[str], object] = str
+        self.on_corrupt: Callable[[str], object] = do_nothing
         self._cursor: tuple[int, list[str], Generator[str, None, None]] | None = None
         # The start times of the previous and the current listing.
         self._listing_starts_ms = (int(wall_time() * 1_000),) * 2

@@ -33,6 +33,7 @@ from pinfold.core.errors import WorldError
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.stats import extract_histograms
 from pinfold.metrics.definitions import METRICS, Metric, ProcessCounters
+from pinfold.system.callbacks import return_false
 
 CONNECTIONS_MAX: Final = 16
 UNREADY: Final = "process.unready."
@@ -60,7 +61,7 @@ class MetricsEndpoint(Collector):
         address: str,
         sample: Sampler,
         cell_of: Callable[[str], str] = lambda _: "",
-        is_progressing: Callable[[], bool] = bool,
+        is_progressing: Callable[[], bool] = return_false,
     ) -> None:
         host, _, port = address.rpartition(":")
         self._sample = sample

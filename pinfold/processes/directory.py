@@ -43,6 +43,7 @@ from pinfold.settings.files import replace_text
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.plugins import lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_folder_site
+from pinfold.system.callbacks import return_no_items
 from pinfold.system.clock import wall_time_ns
 from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
@@ -65,7 +66,7 @@ class DirectoryProcess:
         parent_fd: int = -1,
         open_store: Callable[[], MetadataStore] | None = None,
         make_wire: Callable[[str], Any] | None = None,
-        fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
+        fetch_limits: Callable[[], Iterable[TenantLimits]] = return_no_items,
     ) -> None:
         self._fetch_limits = fetch_limits
         self.settings = settings
@@ -254,7 +255,7 @@ def main(
     *,
     ready_file: str = "",
     parent_fd: int = -1,
-    fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
+    fetch_limits: Callable[[], Iterable[TenantLimits]] = return_no_items,
 ) -> int:
     """Run a directory until it stops, and return the exit code."""
     log = log.bind(shard=settings.directory.shard)

@@ -60,6 +60,7 @@ from pinfold.settings.keys import (
     load_server_key,
 )
 from pinfold.settings.sources import ConfigError
+from pinfold.system.callbacks import return_no_items
 from pinfold.system.clock import monotonic_ms, seconds_since_host_boot, wall_time_ns
 from pinfold.system.progress import watch_progress
 from pinfold.transport.keys import DIRECTORY, Allowlist, strip_public_key
@@ -85,7 +86,7 @@ class ElectedDirectory:
         *,
         ready_file: str = "",
         parent_fd: int = -1,
-        fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple,
+        fetch_limits: Callable[[], Iterable[TenantLimits]] = return_no_items,
     ) -> None:
         self.settings = settings
         self.log = log

@@ -56,6 +56,7 @@ from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
 from pinfold.loops.sender import SafeSender
 from pinfold.loops.stats import DirectoryStats, can_see_counter, describe_readiness, merge_counters
 from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant, list_request_items
+from pinfold.system.callbacks import return_false, return_no_items, return_zero
 from pinfold.system.progress import report_progress
 from pinfold.transport.base import PolledWire
 
@@ -114,12 +115,12 @@ class ShardIdentity:
     shard: int = 0
     shards: int = 1
     cluster: str = ""
-    floor: Callable[[], int] = int
+    floor: Callable[[], int] = return_zero
     """A function that returns the lowest revision to use after opening the store.
 
     See `Directory.start`.
     """
-    fetch_limits: Callable[[], Iterable[TenantLimits]] = tuple
+    fetch_limits: Callable[[], Iterable[TenantLimits]] = return_no_items
     """A function that returns the tenant limits with which a new store starts."""
 
 
@@ -166,7 +167,7 @@ class DirectoryLoop:
             lambda: capacity_in_chunks(self.machine.state, self.machine.config)
         )
         self.extra_counters: Callable[[], dict[str, int]] = dict
-        self.has_older_standby: Callable[[], bool] = bool
+        self.has_older_standby: Callable[[], bool] = return_false
         self.on_put_off: Callable[[reports.Register], None] = lambda _: None
         """Receives each registration that must wait for this directory's own work."""
         self.greets_standbys: dict[str, bool] = {}

@@ -46,6 +46,7 @@ from pinfold.loops.stats import (
     describe_readiness,
     merge_counters,
 )
+from pinfold.system.callbacks import return_false
 from pinfold.system.progress import report_progress
 from pinfold.transport.base import PolledWire
 
@@ -138,14 +139,14 @@ class NodeLoop:
         roles: Roles | None = None,
         flow_control: FlowControl | None = None,
         streams: NodeStreams | None = None,
-        find_socket_problem: Callable[[], str] = str,
+        find_socket_problem: Callable[[], str] = lambda: "",
     ) -> None:
         self._find_socket_problem = find_socket_problem
         self._roles = roles
         self.machine = machine
         self.log = log
         self.stats = NodeStats()
-        self.may_have_readers: Callable[[], bool] = bool
+        self.may_have_readers: Callable[[], bool] = return_false
         """Whether a stop should wait for readers that have not sent their requests yet."""
         self._flow_control = flow_control
         self._is_verbose = log.is_enabled("debug")

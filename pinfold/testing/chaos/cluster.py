@@ -28,6 +28,7 @@ from pinfold.processes.cluster import (
 )
 from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.settings.sources import Config
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.agent import (
     ACTOR,
@@ -555,7 +556,7 @@ class ChaosCluster(LocalCluster):
             )
 
     def _inject_rules(
-        self, description: str, rules: list[Rule], undo: Callable[[], object] = bool
+        self, description: str, rules: list[Rule], undo: Callable[[], object] = do_nothing
     ) -> InjectedFault:
         if self._agent is None:
             raise ClusterError("the cluster is not running")

@@ -52,6 +52,7 @@ from pinfold.core.ids import (
     manifest_hash,
 )
 from pinfold.core.reports import Condition
+from pinfold.system.callbacks import do_nothing
 from pinfold.verify.history import HistoryVerdict
 from pinfold.verify.history.check import check_history
 from pinfold.verify.reference.view import map_contents
@@ -281,7 +282,7 @@ class Run:
             raise make_violation(verdict.violations[0].rule, "\n".join(verdict.format_lines()))
 
     def submit_call(
-        self, client: str, op: Any, timeout_ms: int, then: Callable[[Any], object] = id
+        self, client: str, op: Any, timeout_ms: int, then: Callable[[Any], object] = do_nothing
     ) -> int:
         """Submit a call, and return its number, or 0 if the client is down.
 

@@ -18,6 +18,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, PeerUnreachable
 from pinfold.core.ids import Peer, Tier
 from pinfold.loops.node.health import find_storage_medium
+from pinfold.system.callbacks import do_nothing, return_zero
 from pinfold.transport.base import Counters, Problem, RequestTooLarge
 from pinfold.transport.inproc import Port
 from pinfold.transport.interface import Transport
@@ -48,7 +49,7 @@ class SimProcess(Transport):
         self.exit_code: int | None = None
         """The exit code, which takes effect after the last outputs are sent; None: running."""
         self.outputs_until_crash: int | None = None
-        self.on_crash: Callable[[], object] = int
+        self.on_crash: Callable[[], object] = do_nothing
         self.concurrent_calls: list[Callable[[], None]] = []
         """Callbacks that simulate caller threads, run while the loop reads its input."""
         self.run_threads: Callable[[list[tuple[Peer, Any]]], list[tuple[Peer, Any]]] = list
@@ -196,7 +197,7 @@ class SimExecutor:
         now: Callable[[], int],
         counts: FaultCounts,
         queue_output: Callable[..., None],
-        store_delay_ms: Callable[[], int] = int,
+        store_delay_ms: Callable[[], int] = return_zero,
     ) -> None:
         self._store_delay_ms = store_delay_ms
         self._tiers = tiers

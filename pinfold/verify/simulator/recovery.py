@@ -5,6 +5,7 @@ from __future__ import annotations
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.ids import CopyId
+from pinfold.system.callbacks import return_zero
 from pinfold.verify.promises import observe
 from pinfold.verify.reference import Reference
 from pinfold.verify.reference.view import READABLE_ROLES
@@ -65,7 +66,7 @@ def _list_readable_objects(model: Reference) -> set[CopyId]:
 def _reopen_without_latency(world: World, store: SimStore) -> None:
     store.reopen()
     store.counts = world.counts
-    store.on_commit = int
+    store.on_commit = return_zero
     store.block_caller = lambda ms: None
 
 

@@ -35,6 +35,7 @@ from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import LEVELS
 from pinfold.loops.node.loop import NodeLoop
 from pinfold.loops.roles import Roles
+from pinfold.system.callbacks import do_nothing
 from pinfold.transport.inproc import Faults, InprocWire
 from pinfold.verify.history.record import Recorder
 from pinfold.verify.reference import Reference
@@ -99,7 +100,7 @@ class World(Cluster):
         self.commit_ms = shape.commit_ms
         self.store.counts = self.counts
         self.store.on_commit = int if shape.memory else self.on_commit
-        self.on_blank_start: Callable[[], object] = int
+        self.on_blank_start: Callable[[], object] = do_nothing
         """Called when a directory with in-memory metadata starts."""
         self.is_rolled_back = False
         """Whether the only directory is `deposed`, on a metadata store that was rolled back."""
@@ -110,7 +111,7 @@ class World(Cluster):
         self.on_message: dict[str, Callable[[Any], None]] = {}
         self.scheduled: list[tuple[int, int, Callable[[], object], bool]] = []
         """Scheduled callbacks: (time in ms, tiebreaker, callback, whether `heal` runs it)."""
-        self.on_durable: Callable[[], object] = int
+        self.on_durable: Callable[[], object] = do_nothing
         """Called when a commit has become `durable`."""
         self.backup: tuple[SimStore, Reference] | None = None
         """An operator's backup of the metadata, and the model at that time."""
