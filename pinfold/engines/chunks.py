@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from pinfold.client import calls, chains, connect
 from pinfold.client.calls import to_group_id
 from pinfold.client.cells.hit_counts import Correction
+from pinfold.client.internals import get_runner, run_requests
 from pinfold.core.answers import Pinned, Refused, Route
 from pinfold.core.commands import Evict, Pin
 from pinfold.core.ids import CopyId, GroupId, Key, Tier, group_id
@@ -319,7 +320,7 @@ class Chunks:
         # Long lists take turns, or the client would resend those that wait at the directory.
         batches = [lookups] if key_count <= LOCATE_AT_ONCE else [[each] for each in lookups]
         for batch in batches:
-            for result in self._cache._run_requests(batch, timeout_ms):
+            for result in run_requests(self._cache, batch, timeout_ms):
                 if isinstance(result, CallFailed):
                     raise result
                 routes += result
@@ -352,7 +353,7 @@ class Chunks:
         requests = [calls.make_command_request(pin, Pinned) for pin in pins.values()]
         for first in range(0, len(requests), PIN_AT_ONCE):
             batch = requests[first : first + PIN_AT_ONCE]
-            results = self._cache._run_requests(batch, _compute_timeout_ms(len(batch)))
+            results = run_requests(self._cache, batch, _compute_timeout_ms(len(batch)))
             if all(isinstance(result, CallFailed) for result in results):
                 break  # during an outage, each further batch would wait for its timeout
             self.answered_keys += len(batch)
@@ -556,7 +557,7 @@ class Chunks:
             route is not None
             and route.size_bytes < route.blocks * PARALLEL_BYTES_MIN
             and route.tier is Tier.DRAM
-            and route.address in self._cache._loop.shared_memory
+            and route.address in get_runner(self._cache).shared_memory
         )
 
     def load_batch(
@@ -605,7 +606,7 @@ class Chunks:
     def has_local_node(self) -> bool | None:
         """Return whether a node shares its memory with this process, or None during an outage."""
         has_response = describe_data_path(self._cache) is not None  # which connects to the nodes
-        return bool(self._cache._loop.shared_memory) if has_response else None
+        return bool(get_runner(self._cache).shared_memory) if has_response else None
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
         """Count one chunk for each of `outcomes`."""

@@ -11,10 +11,8 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.client.cells.loop import CellLoop
 from pinfold.client.connection import Connection
-from pinfold.client.loop import LoopRunner
-from pinfold.client.runner import CallRunner
+from pinfold.client.internals import get_runner, list_loops
 from pinfold.core.answers import NodeLine
 from pinfold.core.ids import Tier
 from pinfold.loops.client.loop import CallFailed, ConnectionEnded
@@ -45,7 +43,7 @@ def log_data_path(cache: Connection, log: logging.Logger) -> None:
     def report() -> None:
         with suppress(ConnectionEnded):
             while (line := describe_data_path(cache)) is None:
-                cache._loop.join_io_thread(RETRY_S)
+                get_runner(cache).join_io_thread(RETRY_S)
             log.log(line[0], "pinfold: %s", line[1])
 
     Thread(target=report, name="pinfold-path", daemon=True).start()
@@ -85,7 +83,7 @@ def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
     except CallFailed:
         return None
     has_keys = bool(public_key_of(node.address))
-    for each in _list_loops(cache._loop):
+    for each in list_loops(cache):
         connections = each.transport.connections
         if node.address in each.shared_memory:
             return DataPath("shared memory", is_local=True, is_shared=True)
@@ -102,13 +100,6 @@ def _probe_node(cache: Connection, node: NodeLine) -> DataPath | None:
             reason = _explain_unshared_memory(pipe.socket, has_keys, has_dram)
             return DataPath(f"a plain Unix socket, because {node.node} {reason}", is_local=True)
     return None
-
-
-def _list_loops(runner: CallRunner) -> list[LoopRunner]:
-    if isinstance(runner, CellLoop):
-        return [cell.loop for cell in runner.router.cells.values()]
-    assert isinstance(runner, LoopRunner)
-    return [runner]
 
 
 def _describe_tcp(has_keys: bool, *, is_direct: bool) -> str:

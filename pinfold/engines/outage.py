@@ -14,6 +14,7 @@ from threading import Lock, Thread
 from typing import Any, Final
 
 from pinfold.client import Connection, calls
+from pinfold.client.internals import run_requests
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.client.routes import UNREACHABLE_REASONS
@@ -71,7 +72,7 @@ class KnownChunks:
         for op in ops:
             op.hint = self._routes.get(op.group)
             op.cached_route_only = self.is_directory_down
-        results = self._cache._run_requests(requests, timeout_ms)
+        results = run_requests(self._cache, requests, timeout_ms)
         routes = [result.route if isinstance(result, GotGroup) else None for result in results]
         self.update([op.group for op in ops], routes)
         if any(isinstance(result, CallFailed) and is_unanswered(result) for result in results):

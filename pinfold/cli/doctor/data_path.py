@@ -48,16 +48,10 @@ def probe_data_path(settings: Settings, roles: HostRoles, timeout_ms: int) -> Pr
 
 
 def _find_socket_error(cache: Connection) -> str:
-    from pinfold.client.cells.loop import CellLoop
-    from pinfold.client.loop import LoopRunner
+    from pinfold.client.internals import list_loops
 
-    runner = cache._loop
-    loops: list[object] = [runner]
-    if isinstance(runner, CellLoop):
-        loops = [cell.loop for cell in runner.router.cells.values()]
     nodes = [line.address for line in cache.status().nodes]
-    for loop in loops:
-        assert isinstance(loop, LoopRunner)
+    for loop in list_loops(cache):
         connections = loop.transport.connections
         if not connections:
             continue

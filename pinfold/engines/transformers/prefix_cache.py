@@ -88,7 +88,7 @@ class PrefixCache:
         # Keep the model's own method, because the caller may replace it with `self.generate`.
         owner = getattr(model.generate, "__self__", None)
         self._generate_uncached: Callable[..., Any] = (
-            owner._generate_uncached if isinstance(owner, PrefixCache) else model.generate
+            owner._generate_uncached if isinstance(owner, PrefixCache) else model.generate  # noqa: SLF001
         )
         self.cached_tokens = 0
         """Prompt tokens that the latest `generate` call of any thread loaded from the cache."""

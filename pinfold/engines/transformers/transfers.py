@@ -14,6 +14,7 @@ import torch
 from pinfold.client import Connection, chains
 from pinfold.client.calls import to_group_id
 from pinfold.client.chains import LOOKUP_MAX, Routes
+from pinfold.client.internals import get_runner, run_request
 from pinfold.client.loop import CallFailed
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import GroupId, Key, Tier
@@ -54,7 +55,7 @@ class Transfers:
             if not needs_state:
                 return self._cache.locate_chain(groups)
             parts = chains.make_lookup_requests(groups, "", new_request=True, needs_window=True)
-            return [route for part in parts for route in self._cache._run_request(part, 0)]
+            return [route for part in parts for route in run_request(self._cache, part)]
 
         return chains.count_cached_prefix(self._look_up(chain, locate))
 
@@ -121,7 +122,7 @@ class Transfers:
                 self._fail(error)
 
     def _store_batch(self, chain: Sequence[Key], chunks: Sequence[Any], start: int) -> None:
-        local = self._cache._loop.device
+        local = get_runner(self._cache).device
         devices = {tensor.device for block in chunks[0] for tensor in block}
         tier = Tier.HBM if local is not None and devices == {local.tier.device} else Tier.DRAM
         results = self._cache.store_chain(
