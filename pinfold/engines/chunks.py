@@ -32,6 +32,7 @@ from pinfold.engines.data_path import describe_data_path, log_data_path
 from pinfold.engines.foreign_prefixes import ForeignPrefixes
 from pinfold.engines.health import Health as Health
 from pinfold.engines.outage import KnownChunks
+from pinfold.engines.prefix_copies import COPY_REQUEST, copy_batch, split_into_batches
 from pinfold.loops.client.loop import CallFailed
 from pinfold.settings.cells import does_endpoint_list_name_cells, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
@@ -63,8 +64,6 @@ GONE: Final = frozenset({"UnknownGroup", "AlreadyEvicting"})
 """Refusal reasons of an eviction that mean that the group is already gone or being evicted."""
 BLOCK_BYTES: Final = 32 * 2**20
 """Larger buffers are split, because a block must fit into one transport frame."""
-COPY_BYTES_MAX: Final = 128 * 2**20
-"""The memory for a copy from another cell."""
 LOADS_MAX: Final = 64
 """The most submitted loads that take turns. Their threads only wait for their batches."""
 LOG: Final = logging.getLogger(__name__)
@@ -235,22 +234,20 @@ class Chunks:
                 return
             self._is_copying = True
         prefixes.forget(last_chunk)  # so a copy that fails is not repeated with every lookup
-        chunk_bytes = max(route.size_bytes for route in foreign.values())
-        self.submit(self._copy_to_home_cell, list(map(make_key, foreign)), chunk_bytes)
+        originals = [(make_key(at), route) for at, route in foreign.items()]
+        self.submit(self._copy_to_home_cell, originals)
 
-    def _copy_to_home_cell(self, keys: list[Key], chunk_bytes: int) -> None:
-        keys.sort(key=lambda key: key.model_revision)  # each rank has its own runs
-        step = max(1, min(RECOMMENDED_RUN, COPY_BYTES_MAX // max(1, chunk_bytes)))
+    def _copy_to_home_cell(self, originals: list[tuple[Key, Route]]) -> None:
         try:
-            for first in range(0, len(keys), step):
-                batch = keys[first : first + step]
-                loaded = chains.take_loaded_prefix(self._cache.get_many(batch))
-                if len(loaded) < len(batch) or not self.may_copy:
-                    return
-                if any(self.store_batch(zip(batch, [got.data for got in loaded], strict=True))):
+            for keys, routes in split_into_batches(originals):
+                if not copy_batch(self._cache, keys, routes, self._store_copies):
                     return
         finally:
+            self._release_pins(COPY_REQUEST)
             self._is_copying = False
+
+    def _store_copies(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> bool:
+        return self.may_copy and not any(self.store_batch(chunks))
 
     @property
     def is_directory_down(self) -> bool:

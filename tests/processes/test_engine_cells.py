@@ -3,6 +3,8 @@
 import os
 from contextlib import ExitStack, closing
 from functools import partial
+from itertools import count
+from threading import Event
 
 import pytest
 
@@ -173,6 +175,33 @@ def test_engine_that_stores_no_hit_again_copies_it_between_cells(fleet, engines)
     with pinfold.connect(fleet.cells["c2"].endpoint) as admin:
         lines = admin.list_groups(tenant=first.template.tenant).groups
     assert sorted(line.chunks for line in lines) == [8, 32]
+
+
+@pytest.mark.parametrize("batch", [0, 1])
+def test_purge_removes_a_copy_that_is_in_flight(fleet, engines, monkeypatch, batch):
+    first, second = engines
+    first.serve(SYSTEM)
+    keys = first.list_keys(SYSTEM)[:40]
+    store_batch = second.chunks.store_batch
+    numbers = count()
+    stored = Event()
+
+    def store_after_purge(chunks):
+        if next(numbers) != batch:
+            return store_batch(chunks)
+        chunks = list(chunks)
+        with connect(fleet.endpoint, home="c1") as admin:
+            admin.purge(tenant=first.template.tenant)
+            wait_until(lambda: admin.describe(chunks[0][0]).leaving, "the purge waits for the copy")
+        wait_until(lambda: not any(store_batch(chunks)), "the home cell accepts puts again")
+        stored.set()
+        return [None] * len(chunks)
+
+    monkeypatch.setattr(second.chunks, "store_batch", store_after_purge)
+    for _ in range(POPULAR_LOOKUPS):
+        assert all(second.chunks.find(keys, 0))
+    wait_until(stored.is_set, "the batch is stored")
+    wait_until(lambda: count_copies(fleet, keys) == [0, 0], "both copies are purged")
 
 
 def test_rarely_used_prefixes_never_become_popular():
