@@ -26,6 +26,10 @@ class RemoteClientWire(ClientWire):
     def _switch_to_unix_or_tcp_socket(self, link: Any, dealer: Any, name: str) -> None:
         super()._switch_to_unix_or_tcp_socket(link, dealer, " " + name.partition(" ")[2])
 
+    def _list_better_sockets(self, link: Any) -> list[Any]:
+        """Offer none, or the link would reconnect every few seconds to try the Unix socket."""
+        return []
+
 
 class RunningSite(NamedTuple):
     endpoint: str

@@ -59,9 +59,6 @@ class NonblockingServerWire(ServerWire):
 class SteadyClientWire(RemoteClientWire):
     """Keeps its first TCP socket, because a new handshake would lose the messages in flight."""
 
-    def _list_better_sockets(self, link: Any) -> list[Any]:
-        return []
-
     def _is_mute(self, link: Any, pipe: Any, now_ms: int) -> bool:
         return False
 

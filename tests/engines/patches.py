@@ -29,6 +29,7 @@ def use_tcp(_):
     from pinfold.transport.zmq import ClientWire
 
     ClientWire._switch_to_unix_or_tcp_socket = lambda *_: None
+    ClientWire._list_better_sockets = lambda *_: []
     with suppress(ImportError):  # the adapters of earlier releases have no transfer process
         module = import_module("pinfold.engines.transfer_process")
         flag, program = module.PROGRAM

@@ -70,6 +70,7 @@ def test_request_makes_one_lookup_per_shard(start, lookups, path, module_cluster
     if path != "shared memory":
         target = "pinfold.transport.zmq.ClientWire._switch_to_unix_or_tcp_socket"
         monkeypatch.setattr(target, lambda *_: None)
+        monkeypatch.setattr("pinfold.transport.zmq.ClientWire._list_better_sockets", lambda *_: [])
     if path == "cell list":
         options |= {"endpoint": f"main={module_cluster.endpoint}", "cell": "main"}
     assert start(options, ranks=2).serve_cold(DOCUMENT) == [0]

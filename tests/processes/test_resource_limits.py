@@ -71,6 +71,9 @@ def test_first_large_zeromq_message_needs_no_descriptor():
         def _switch_to_unix_or_tcp_socket(self, *_):
             pass
 
+        def _list_better_sockets(self, link):
+            return []
+
         def find_stream_address(self, node):
             return None
 
