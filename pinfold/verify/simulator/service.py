@@ -11,7 +11,7 @@ from typing import Any
 
 from pinfold.core import commands
 from pinfold.core.client.calls import Do, Done, GetGroup, PutGroup
-from pinfold.core.ids import NodeName, State
+from pinfold.core.ids import CopyId, NodeName, State
 from pinfold.verify.reference.view import list_readable
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import STORE
@@ -133,6 +133,7 @@ def _check_repairs_and_drain(run: Run) -> None:
 
     advance_until(run, "promised copies return", list_short_groups, "REPL-1")
     name = NodeName(run.world.shape.node_names[0])
+    term = run.directory_state.meta.term
     _insist(run, lambda: Do(commands.Drain(name)))
     shape = run.world.shape
     if "tenant" in shape.settings.get("node", {}) and not shape.ssd:
@@ -140,9 +141,15 @@ def _check_repairs_and_drain(run: Run) -> None:
         others = {spec.key.tenant for spec in SPECS} - {shape.settings["node"]["tenant"]}
         for tenant in sorted(others):
             _insist(run, partial(Do, commands.Purge(tenant)))
-    advance_until(
-        run, "a drain ends", lambda run: list(run.directory_state.copies_at.get(name, ()))
-    )
+
+    def list_undrained_copies(run: Run) -> list[CopyId]:
+        # An earlier ceiling write with an unknown outcome can still end the term, and a restart
+        # with in-memory metadata forgets the drain.
+        if shape.memory and run.directory_state.meta.term != term:
+            submit(run, Do(commands.Drain(name)))
+        return list(run.directory_state.copies_at.get(name, ()))
+
+    advance_until(run, "a drain ends", list_undrained_copies)
     advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
     _insist(run, lambda: Do(commands.Purge(UNUSED_TENANT)))  # must not wait for the node
 

@@ -35,7 +35,7 @@ from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import LEVELS
 from pinfold.loops.node.loop import NodeLoop
 from pinfold.loops.roles import Roles
-from pinfold.system.callbacks import do_nothing
+from pinfold.system.callbacks import do_nothing, return_zero
 from pinfold.transport.inproc import Faults, InprocWire
 from pinfold.verify.history.record import Recorder
 from pinfold.verify.reference import Reference
@@ -181,7 +181,7 @@ class World(Cluster):
             partial(self._reopen_store, process),
             self.log,
             identity=ShardIdentity(
-                cluster=CLUSTER, floor=self.skip_revisions if has_floor else int
+                cluster=CLUSTER, floor=self.skip_revisions if has_floor else return_zero
             ),
             roles=self.roles,
             limits=self.shape.directory_loop,
