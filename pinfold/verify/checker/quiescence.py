@@ -147,6 +147,11 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
         or (record.incarnation, state.meta.term) != (link.incarnation, link.term)
     ):
         return True
+    is_split = model.machine.config.inventory_part == 1
+    if is_split and link.registered and name in state.inventories.comparing:
+        # Ticks finish the comparison. Each split inventory has a new number, so free repeats
+        # between those ticks would never end.
+        return False
     if not link.registered or not state.membership.links[name].ready:
         return True
     if state.purger.purge_passes and state.membership.links[name].has_unknown_copies:
