@@ -189,8 +189,8 @@ class Engine:
         self.llm.llm_engine.abort_request([request])
 
     def finish_aborted_loads(self):
-        """vLLM keeps an aborted request's blocks until its load ends, and refuses a reset."""
-        while self.core.scheduler.requests:
+        """vLLM refuses a reset until an aborted request's load and last step have ended."""
+        while self.core.scheduler.requests or self.core.batch_queue:
             self.llm.llm_engine.step()
             time.sleep(0.002)
 
