@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
-import subprocess
 from collections.abc import Iterator, Mapping
 from html import escape
 from itertools import groupby
 from pathlib import Path
 from statistics import median
-from time import strftime
 
 from attrs import evolve
 
-import pinfold
-from benchmarks.measure import Comparison, SectionResult, describe_python
+from benchmarks.measure import Comparison, SectionResult
 from pinfold.workloads import plot
 
 ROW_HEIGHT = 26
@@ -65,22 +61,8 @@ def update_page(page: Path, name: str, result: SectionResult) -> None:
         raise SystemExit(f"{page} has no `<!-- {marker} -->` section")
     published = evolve(result, tables=[table for table in result.tables if table.is_published])
     results = "\n".join(_format_results(published))
-    method = f"`python -m benchmarks {name}`: {result.about}\n{_describe_environment()}"
+    method = f"`python -m benchmarks {name}`: {result.about}"
     page.write_text(f"{before}{begin}{results}\n\n{method}\n\n{end}{after}", encoding="utf-8")
-
-
-def _describe_environment() -> str:
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    commit = subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null") or "unknown"
-    cores = (
-        f"{os.cpu_count()} cores ({model[1] if model else os.uname().machine}), load average "
-        f"{os.getloadavg()[0]:.1f}"
-    )
-    release = pinfold.__version__.rpartition(".")[0]
-    return (
-        f"Measured on {strftime('%Y-%m-%d')} for release {release}, at commit `{commit}`: "
-        f"{cores}, {describe_python()}."
-    )
 
 
 def _format_guarantees(comparison: Comparison) -> list[str]:
