@@ -45,6 +45,9 @@ def test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks():
         serve(cache, [coldest := make_chain("pinned", 1)])
         cache.ref(coldest[0], request="held")
         serve(cache, OLD + RECENT + RECENT, run=2)
+        # Groups beyond what fits with the files' headers are due for eviction without any stop.
+        groups_max = 2_048 // 128 + 32_768 // (128 + 4)
+        wait_until(lambda: all(node.copies <= groups_max for node in cache.status().nodes))
         before = sum(len(cache.locate(keys, touch=False).routes) for keys in OLD)
         assert before < 16 * len(OLD), "the cache is not full"
         for node in options.nodes:
