@@ -111,6 +111,7 @@ class Chunks:
             )
         shorten_switch_interval()
         self._label = label and MODEL_LABEL + label
+        self._log = log
         self._health = health or Health(endpoint, log)
         self._tier = Tier[tier.upper()]
         self._keep_bytes = parse_size_bytes(keep)
@@ -240,7 +241,7 @@ class Chunks:
     def _copy_to_home_cell(self, originals: list[tuple[Key, Route]]) -> None:
         try:
             for keys, routes in split_into_batches(originals):
-                if not copy_batch(self._cache, keys, routes, self._store_copies):
+                if not copy_batch(self._cache, keys, routes, self._store_copies, self._log):
                     return
         finally:
             self._release_pins(COPY_REQUEST)

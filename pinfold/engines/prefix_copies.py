@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 from pinfold.client import Connection, calls, chains
@@ -37,6 +37,7 @@ def copy_batch(
     keys: Sequence[Key],
     routes: Sequence[Route],
     store: Callable[[Iterable[tuple[Key, Sequence[Any]]]], bool],
+    log: logging.Logger,
 ) -> bool:
     """Load chunks and `store` them. Return whether all were copied.
 
@@ -51,8 +52,15 @@ def copy_batch(
     is_stored = store(zip(keys, [got.data for got in loaded], strict=True))
     if _pin_originals(cache, routes):
         return is_stored
-    with suppress(CallFailed):
+    try:
         cache.batch([Evict(route.group, wait=True) for route in routes])
+    except CallFailed as error:
+        log.warning(
+            "pinfold could not evict a prefix of tenant %r that it had copied from another cell "
+            "(%s). If that prefix was being purged, repeat the purge.",
+            keys[0].tenant,
+            error,
+        )
     return False
 
 

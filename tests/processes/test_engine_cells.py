@@ -9,6 +9,8 @@ from threading import Event
 import pytest
 
 import pinfold
+from pinfold.core.client.calls import Failed
+from pinfold.core.errors import Refusal
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.foreign_prefixes import POPULAR_LOOKUPS, RECENT_LOOKUPS, ForeignPrefixes
 from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
@@ -202,6 +204,27 @@ def test_purge_removes_a_copy_that_is_in_flight(fleet, engines, monkeypatch, bat
         assert all(second.chunks.find(keys, 0))
     wait_until(stored.is_set, "the batch is stored")
     wait_until(lambda: count_copies(fleet, keys) == [0, 0], "both copies are purged")
+
+
+def test_copy_that_may_outlive_a_purge_is_logged(fleet, engines, monkeypatch, caplog):
+    first, second = engines
+    first.serve(SYSTEM)
+    keys = first.list_keys(SYSTEM)[:40]
+
+    def purge(chunks):
+        with connect(fleet.endpoint, home="c1") as admin:
+            admin.purge(tenant=first.template.tenant)
+            wait_until(lambda: admin.describe(keys[0]).leaving, "the purge waits for the copy")
+        return [None]
+
+    def fail(*_):
+        raise pinfold.CallFailed(Failed(Refusal("Unavailable"), definite=False))
+
+    monkeypatch.setattr(second.chunks, "store_batch", purge)
+    monkeypatch.setattr(pinfold.Connection, "batch", fail)
+    for _ in range(POPULAR_LOOKUPS):
+        assert all(second.chunks.find(keys, 0))
+    wait_until(lambda: "repeat the purge" in caplog.text, "the engine warns")
 
 
 def test_rarely_used_prefixes_never_become_popular():
