@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from benchmarks.clusters import RemoteClientWire
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.loops.client.fallbacks import FallbackLog
 from pinfold.transport.direct import connect_unix, listen_unix, unix_socket_name
@@ -151,6 +152,21 @@ def test_deleted_folder_is_replaced_and_peers_learn_of_it(wires, memory, tmp_pat
     folder.chmod(0o755)
     poll_until(server, until=lambda _: len(reports) == 3)
     assert not server.socket_problem
+
+
+@on_one_host
+@pytest.mark.usefixtures("quick_checks")
+def test_remote_client_of_the_benchmarks_keeps_its_tcp_connection(wires, memory):
+    server = wires(ServerWire, memory=memory)
+    client = wires(RemoteClientWire, "client/a")
+    exchange_messages(client, server)
+    link = client.find_link(server.address)
+    connection = link.direct
+    assert connection is not None
+    assert link.local_socket is None
+    check_ms = link.next_socket_check_ms
+    poll_until(client, server, until=lambda _: link.next_socket_check_ms > check_ms)
+    assert link.direct is connection
 
 
 @on_one_host
