@@ -12,7 +12,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Tier
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import report_if_only_file_is_left
-from pinfold.core.node.state import NodeConfig, NodeState
+from pinfold.core.node.state import NodeConfig, NodeState, OpKind
 
 
 def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
@@ -52,4 +52,15 @@ def count_memory_slots(state: NodeState, config: NodeConfig) -> int:
         return -1
     unusable = state.unwritable_tiers + state.lost_tiers
     quarantined = [pool.quarantined for tier, pool in state.slots.items() if tier not in unusable]
-    return max(0, config.count_capacity_without(unusable) - sum(quarantined))
+    capacity = config.count_capacity_without(unusable)
+    return max(0, capacity - sum(quarantined) - _count_slots_of_promotions(state))
+
+
+def _count_slots_of_promotions(state: NodeState) -> int:
+    """Return the memory that waits for reads from the failed disk, which may never end.
+
+    The directory counts those copies on the disk, so it would take their memory for free.
+    """
+    clones = [op.copy for op in state.ops.values() if op.kind is OpKind.CLONE]
+    moves = [state.moves[copy] for copy in clones if copy in state.moves]
+    return sum([move.slots for move in moves if move.source in state.unwritable_tiers])
