@@ -83,6 +83,9 @@ def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
         guards = ctx.state.guards.values()
         if not copy.free_ordered and any(each.stay and each.copy == copy.id for each in guards):
             ctx.report_views_soon(order.shard)  # the directory must not wait for this space
+        move = ctx.state.moves.get(copy.id)
+        if not copy.free_ordered and move and move.target in ctx.state.unwritable_tiers:
+            ctx.heartbeat_due = True  # nor for memory that a hung write uses
 
 
 def on_free_object_order(ctx: StepContext, order: Order, body: FreeObject) -> None:

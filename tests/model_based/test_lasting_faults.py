@@ -5,10 +5,12 @@ from itertools import count
 import pytest
 
 from pinfold import Tier
+from pinfold.core.effects import CloneInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.simulator.calls import outages, routine
 from pinfold.verify.simulator.calls.execution import use_asyncio
 from pinfold.verify.simulator.calls.full_cluster import DETECTION_MS, MEMORY_SLOTS, FullCluster
+from pinfold.verify.simulator.calls.operators import BACKOFFS_MS
 from pinfold.verify.simulator.calls.prompts import TENANT, make_content
 from pinfold.verify.simulator.config import Rng
 
@@ -113,3 +115,29 @@ def bring_to_hung_disk(operators, _rng, client):
 
 def test_chunk_on_a_hung_disk_is_not_reported_as_brought():
     run_steps([bring_to_hung_disk, routine.look_up_documents], nodes=2)
+
+
+def hang_during_moves(operators, _rng, client):
+    """Reads start promotions, and the demotions that make space for them, which never end."""
+    hang(operators)
+    storage = operators.cluster.running["n1"].storage
+    on_disk = operators.cluster.list_only_on_disk("n1")
+    routes = operators.auditor.locate(operators.keys, prefix=False, touch=False).routes
+    operators.caches[client].get_many([each.group for each in routes if each.copy in on_disk])
+    sources = {work.source.tier for work in storage.hanging if isinstance(work, CloneInstance)}
+    assert sources == {Tier.DRAM, Tier.SSD}
+
+
+def replace_memory(operators, _rng, client):
+    for _ in range(2 * MEMORY_SLOTS):
+        key = operators.make_key(TENANT)
+        with operators.ending_within(BACKOFFS_MS):
+            operators.caches[client].put_cache(key, make_content(key, version=0))
+        operators.check_is_stored(key, ["n1"])
+
+
+@pytest.mark.parametrize(
+    "work", [[], [routine.purge_tenant], [routine.replace_directory], [routine.expire_node_leases]]
+)
+def test_puts_do_not_wait_for_the_memory_of_hung_moves(work):
+    run_steps([hang_during_moves, *work, replace_memory], reserve=MEMORY_SLOTS)

@@ -160,7 +160,8 @@ def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
     is_sent = bool(step.list_sent(reports.Heartbeat))
     is_due = step.is_tick and step.old_link.heartbeat_at <= step.now
     starts_flush = step.before.flush_queue is None and step.after.flush_queue is not None
-    if is_due or (starts_flush and step.before.reads) or _has_news_about_space(step):
+    has_news = _has_news_about_space(step) or _is_free_stalled_by_disk(step)
+    if is_due or (starts_flush and step.before.reads) or has_news:
         require(is_sent, "TIME-1", "a heartbeat is missing")
     elif is_sent:
         may_have_grown = step.before.surplus or type(step.event) is events.QuarantineLifted
@@ -168,6 +169,15 @@ def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
     if is_sent or not step.old_link.registered:
         due = step.now + step.config.heartbeat_ms
         require(step.link.heartbeat_at == due, "TIME-1", "a wrong heartbeat interval")
+
+
+def _is_free_stalled_by_disk(step: NodeStep) -> bool:
+    """Return whether a copy's first `Free` finds it moving to a disk that refuses writes."""
+    if type(step.order) is not orders.Free or step.order.copy not in step.before.moves:
+        return False
+    copy = step.before.copies[step.order.copy]
+    target = step.before.moves[copy.id].target
+    return not copy.free_ordered and target in step.before.unwritable_tiers
 
 
 def _has_news_about_space(step: NodeStep) -> bool:
