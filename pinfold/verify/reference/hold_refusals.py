@@ -53,10 +53,11 @@ def refuse_release(call: Call, release: Release) -> Causes:
     named = list(holds.list_named(call.session, release).values())
     siblings = [hold for key, hold in holds.holds.items() if is_same_command(key, first)]
     granted = next((hold.granted for hold in siblings if first.ordinal in hold.granted), None)
-    if not named or granted is None:
+    if named and all(hold.is_lost for hold in named):
+        # The directory does not record which lost pins were granted together.
+        yield from refuse_release_of_lost_holds(call, release, named, granted or range(0))
+    elif not named or granted is None:
         yield from refuse_release_of_no_hold(call, first, has_siblings=bool(siblings))
-    elif all(hold.is_lost for hold in named):
-        yield from refuse_release_of_lost_holds(call, release, named, granted)
     else:
         yield from refuse_release_of_live_holds(release, named, granted)
 
