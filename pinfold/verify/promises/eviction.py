@@ -98,11 +98,14 @@ def check_eviction_waits_for_tiers(step: Step) -> None:
 def _list_evicted_for_space(step: Step) -> list[Group]:
     if step.session:
         return []
+    return [group for group in _list_evicted(step) if not _has_other_cause(step, group)]
+
+
+def _list_evicted(step: Step) -> list[Group]:
     return [
         group
         for group in step.before.groups.values()
-        if step.after.groups.get(group.id, group).reason is Reason.EVICTED
-        if is_live(group) and not _has_other_cause(step, group)
+        if step.after.groups.get(group.id, group).reason is Reason.EVICTED and is_live(group)
     ]
 
 
@@ -148,7 +151,8 @@ def check_eviction_stops_at_low_watermark(step: Step) -> None:
         staying += records.count_undeletable_slots(step.after, node) - stranded
         # A stalled client keeps freed slots in use.
         staying += min(get_link(step.after, node).stalled, step.after.freeing.get(node, 0))
-        largest = max(victim.spec.slots for victim in victims)
+        # A group that may have another cause can still be the last victim for space.
+        largest = max(group.spec.slots for group in _list_evicted(step))
         was_needed = staying + largest + _count_demanded_slots(step) > low_slots
         require(was_needed, "EVICT-1", "{} evicts down to {} slots", node, staying)
 
