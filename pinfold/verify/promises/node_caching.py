@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from pinfold.core import effects, events, orders, reports, requests
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, Tier
-from pinfold.core.node.state import Copy, LocalMove, NodeState, OpKind, Stage, TierRoom
+from pinfold.core.node.state import Copy, LocalMove, MovePurpose, NodeState, OpKind, Stage, TierRoom
 from pinfold.verify.promises.node_step import NodeStep, find_stage, find_tier, on_active_node
 from pinfold.verify.promises.node_tiers import can_take
 from pinfold.verify.promises.rules import require
@@ -108,13 +108,22 @@ def check_demotion_ends_at_low_watermark(step: NodeStep) -> None:
     last_moves = {move.source: move for move in _list_watermark_demotions(step)}
     for tier, last in last_moves.items():
         room = step.get_room(tier)
-        leaving = sum(move.slots for move in state.moves.values() if move.source is tier)
-        staying = state.slots[tier].used - leaving
+        staying = state.slots[tier].used - _count_leaving_slots(state, tier)
         if type(step.event) is not orders.Order:
             require(_is_above_low(room, staying + last.slots), "TIER-1", "{} goes too far", last)
         if _is_above_low(room, staying) and _can_start_move(step):
             left = _list_demotable(step, tier) + _list_with_spare_file(state, tier)
             require(not left, "TIER-1", "{} stay in {}", left, tier.name)
+
+
+def _count_leaving_slots(state: NodeState, tier: Tier) -> int:
+    """Return the slots that moves will free. Write-behind leaves its copy in memory."""
+    return sum(
+        move.slots
+        for move in state.moves.values()
+        if move.source is tier
+        if move.purpose is not MovePurpose.FLUSH or move.copy not in state.unwritten
+    )
 
 
 def _list_with_spare_file(state: NodeState, tier: Tier) -> list[CopyId]:
