@@ -72,6 +72,8 @@ def check_restore_keeps_surviving_copy(model: ModelState, copy: CopyId, is_objec
     is_drained = spec.members and model.is_draining_runs
     is_excused = is_duplicate or is_drained or _is_displaced(model, copy, spec)
     require(is_excused, "COPY-2", f"{copy} survived a restore, and is deleted")
+    # The order may be repeated when its reason has ended.
+    del model.awaited[copy]
 
 
 def _is_displaced(model: ModelState, copy: CopyId, spec: Spec) -> bool:
