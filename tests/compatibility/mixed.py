@@ -12,6 +12,14 @@ class MixedCluster(ChaosCluster):
         self.old = old
         self.unaware = unaware
 
+    def start(self):
+        """End with the first directory as the leader. It resigns if the nodes start slowly."""
+        super().start()
+        while len(self.directories) > 1 and (leader := self.leader()) != "directory":
+            self.terminate(leader)
+            self.wait_ready()
+            self.restart(leader)
+
     def environment(self, name):
         return super().environment(name) | ({"PYTHONPATH": self.tree} if name in self.old else {})
 
