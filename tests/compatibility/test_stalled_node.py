@@ -13,6 +13,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 VALUES = {"node.dram": "32MiB", "node.ssd": "0", "directory.housekeeping_items": "1"}
 KEYS = [make_cache_key(number) for number in range(4_000)]
 BATCH = 200
+OLD_PASS_S = 180
+"""The old directory commits once for each group before it lets the node return."""
 
 
 @pytest.fixture(scope="module")
@@ -42,11 +44,11 @@ def test_old_node_returns_with_all_its_groups(release, old_directory_starts):
         wait_until(lambda: not get_node().alive)
         hand_over_if("during the pass")
         cluster.resume("n1")
-        wait_until(lambda: get_node().alive)
+        wait_until(lambda: get_node().alive, "the node has registered", OLD_PASS_S)
         if old_directory_starts != "during the pass":
             assert "registrations_put_off" not in dict(cluster.status(60_000).counters)
         hand_over_if("after the return")
-        wait_until(lambda: get_node().ready)
+        wait_until(lambda: get_node().ready, "its groups are present", OLD_PASS_S)
         for keys in batches:
             assert cache.find_prefix(keys) == BATCH
             assert [bytes(got.data[0]) for got in cache.load_prefix(keys)] == [*map(group_id, keys)]
