@@ -14,6 +14,8 @@ from pinfold.core.directory.records.table import MOVING, READABLE
 from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.recovery.adoption import is_post_restore_inventory_pending
 from pinfold.core.directory.state import SELF_KEY, NodeLink
+from pinfold.core.directory.state.victims import RANK_GROUP
+from pinfold.core.events import UsageSaved
 from pinfold.core.ids import AUTHORITATIVE, REPLICA, CopyId, Reason, Role, State, Tier, group_id
 from pinfold.core.reports import Condition, InventoryEntry
 from tests.support.directory_harness import (
@@ -672,3 +674,21 @@ def test_adopted_groups_are_evicted_in_the_order_of_writing(world_after_metadata
     ranking.rebuild_ranks(world.state, world.directory.config)
     (ranks,) = world.state.ranking.eviction_order[N2]
     assert [rank[-1] for rank in ranks] == list(map(group_id_of, names))
+
+
+@pytest.mark.parametrize(("last_written", "order"), [(3, "DCB"), (2, "CBD")])
+def test_saved_order_applies_to_groups_written_before_it(
+    world_after_metadata_restore, last_written, order
+):
+    world = world_after_metadata_restore
+    revision = make_unrecorded_copy_id(last_written).revision
+    world.step(UsageSaved(revision, tuple((group_id_of(name), 1) for name in "DCB")))
+    world.register(N2, ready=False)
+    entries = [
+        make_inventory_entry_with_spec(make_unrecorded_copy_id(number), name)
+        for number, name in enumerate("BCD", 1)
+    ]
+    world.send_inventory(N2, entries)
+    ranking.rebuild_ranks(world.state, world.directory.config)
+    (ranks,) = world.state.ranking.eviction_order[N2]
+    assert [rank[RANK_GROUP] for rank in ranks] == list(map(group_id_of, order))
