@@ -1,7 +1,7 @@
 """Records the servers' counters before and during a fault, and the health checks during it."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import Lock
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.soak.availability import OpenLoopLoad
+from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall
 from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultScenario, FaultSoak
 from tests.alerts.health_checks import Verdict, check_doctor, check_status, list_unready
 
@@ -67,11 +67,16 @@ class Recorder(FaultSoak):
     def _shuffle_scenarios(self) -> Iterator[tuple[str, FaultScenario]]:
         yield from self._events.items()
 
-    def _measure_baseline(self, cluster: ChaosCluster, load: OpenLoopLoad) -> None:
-        load.run(1)
+    def _measure_baseline(self, cluster: ChaosCluster, load: OpenLoopLoad) -> list[ScoredCall]:
+        return load.run(1)
 
     def _run_scenario(
-        self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
+        self,
+        cluster: ChaosCluster,
+        load: OpenLoopLoad,
+        kind: str,
+        scenario: FaultScenario,
+        before: Sequence[ScoredCall],
     ) -> None:
         self._on_recorded(kind, _record_event(cluster, load, scenario))
         if kind == list(self._events)[-1]:
