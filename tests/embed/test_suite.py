@@ -157,7 +157,8 @@ class OneBehindHost(AsyncHost):
     ("host", "message"),
     [
         (ForgetfulHost, "a pin was lost"),
-        (NoDeleteHost, "came back|no recovery.*deletions"),  # stale records may stop the directory
+        # Stale records may stop the directory.
+        (NoDeleteHost, "(?s)came back|no recovery.*deletions"),
         (OneBehindHost, "does `store.write` commit"),
     ],
 )
