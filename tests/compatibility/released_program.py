@@ -36,8 +36,22 @@ def put(cache):
 
 
 def put_two_copies(cache):
+    deadline = time.monotonic() + 60
     for key, blocks in GROUPS:
+        while not try_put_two_copies(cache, key, blocks):
+            assert time.monotonic() < deadline, "a node takes no copies"
+            time.sleep(0.05)
+
+
+def try_put_two_copies(cache, key, blocks):
+    """On a busy host, a node can count as slow for a while, and then takes no copies."""
+    try:
         cache.put_cache(key, blocks, copies=2)
+    except pinfold.CallFailed as failure:
+        if failure.refusal.reason != "NodeNotReady":
+            raise
+        return False
+    return True
 
 
 def spill(cache):
