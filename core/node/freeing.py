@@ -83,9 +83,16 @@ def on_free_order(ctx: StepContext, order: Order, body: Free) -> None:
         guards = ctx.state.guards.values()
         if not copy.free_ordered and any(each.stay and each.copy == copy.id for each in guards):
             ctx.report_views_soon(order.shard)  # the directory must not wait for this space
-        move = ctx.state.moves.get(copy.id)
-        if not copy.free_ordered and move and move.target in ctx.state.unwritable_tiers:
+        if not copy.free_ordered and _is_moving_to_failed_disk(ctx.state, copy.id):
             ctx.heartbeat_due = True  # nor for memory that a hung write uses
+
+
+def _is_moving_to_failed_disk(state: NodeState, copy_id: CopyId) -> bool:
+    """Only a running write keeps the memory. A move also lasts while its failed file remains."""
+    return bool(state.unwritable_tiers) and any(
+        op.kind is OpKind.CLONE and op.copy == copy_id and op.tier in state.unwritable_tiers
+        for op in state.ops.values()
+    )
 
 
 def on_free_object_order(ctx: StepContext, order: Order, body: FreeObject) -> None:

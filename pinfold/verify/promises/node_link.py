@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pinfold.core import events, orders, reports
-from pinfold.core.node.state import DirectoryLink
+from pinfold.core.node.state import DirectoryLink, OpKind
 from pinfold.verify.promises.node_step import (
     NodeStep,
     on_active_node,
@@ -173,11 +173,12 @@ def check_heartbeat_is_on_schedule(step: NodeStep) -> None:
 
 def _is_free_stalled_by_disk(step: NodeStep) -> bool:
     """Return whether a copy's first `Free` finds it moving to a disk that refuses writes."""
-    if type(step.order) is not orders.Free or step.order.copy not in step.before.moves:
+    if type(step.order) is not orders.Free or step.order.copy not in step.before.copies:
         return False
     copy = step.before.copies[step.order.copy]
-    target = step.before.moves[copy.id].target
-    return not copy.free_ordered and target in step.before.unwritable_tiers
+    clones = [op for op in step.before.ops.values() if op.kind is OpKind.CLONE]
+    targets = {op.tier for op in clones if op.copy == copy.id}
+    return not copy.free_ordered and not targets.isdisjoint(step.before.unwritable_tiers)
 
 
 def _has_news_about_space(step: NodeStep) -> bool:
