@@ -86,6 +86,13 @@ def test_script_runs_on_the_slow_clock():
     assert 0 < float(subprocess.check_output([sys.executable, "-c", SCRIPT])) <= 1 / SLOWDOWN
 
 
+def test_script_with_its_parents_import_path_runs_on_the_slow_clock():
+    """A transfer process starts in this way."""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    rate = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environment)
+    assert 0 < float(rate) <= 1 / SLOWDOWN
+
+
 @pytest.mark.processes
 def test_script_with_a_chaos_agent_runs_on_the_slow_clock():
     with ChaosCluster(ClusterOptions(("n1",), values=FAST)) as cluster:

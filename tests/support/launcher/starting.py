@@ -11,6 +11,7 @@ import os
 import runpy
 import subprocess
 import sys
+import sysconfig
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from tests.support.launcher.stalls import Staller
 MODULE = "tests.support.launcher.starting"
 EXECUTE_CHILD = subprocess.Popen._execute_child
 STARTUP_FOLDER = str(Path(__file__).with_name("startup"))
+STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 HASH_SEED = "PYTHONHASHSEED"
 PIPE_ENDS = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 STANDARD_STREAMS = {0: "p2cread", 1: "c2pwrite", 2: "errwrite"}
@@ -62,9 +64,12 @@ def can_fork(options):
 
 
 def add_startup_folder(environment):
-    # It comes last, because a chaos agent runs the `sitecustomize` that it hides.
-    folders = dict.fromkeys([*list_import_folders(environment), STARTUP_FOLDER])
-    environment["PYTHONPATH"] = os.pathsep.join(folders)
+    # It comes late, because a chaos agent runs the `sitecustomize` that it hides. Debian's standard
+    # library has a `sitecustomize` that does not.
+    folders = list_import_folders(environment)
+    place = folders.index(STANDARD_LIBRARY) if STANDARD_LIBRARY in folders else len(folders)
+    folders.insert(place, STARTUP_FOLDER)
+    environment["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(folders))
 
 
 def slow_down_timeouts(process):
