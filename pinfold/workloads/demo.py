@@ -208,10 +208,15 @@ class WorkloadRun:
             if options.minutes
             else f"in {len(self.requests)} requests"
         )
+        clients = (
+            "One client stores and loads"
+            if options.clients == 1
+            else f"{options.clients} clients store and load"
+        )
         faults = " Meanwhile, processes fail and recover." if options.faults else ""
         return (
             f"This {options.job} starts a cache of {len(NODES)} nodes on this host. "
-            f"{options.clients} clients store and load prompts {extent}, and verify every byte."
+            f"{clients} prompts {extent}, and every byte is verified."
             f"{faults} A final audit looks for wrong data and leaks."
         )
 
