@@ -1,6 +1,7 @@
 """Shared test configuration: Hypothesis profiles, command-line options, suites and fixtures."""
 
 import os
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -134,6 +135,14 @@ def pytest_terminal_summary(terminalreporter, config):
         (config.cache.mkdir("pinfold") / "skipped").write_text(
             "".join(f"{test}\n" for test in skipped)
         )
+
+
+@pytest.fixture(autouse=True)
+def restore_switch_interval() -> Iterator[None]:
+    """Nodes and engine adapters shorten it for the whole process, which changes how bytes move."""
+    interval_s = sys.getswitchinterval()
+    yield
+    sys.setswitchinterval(interval_s)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
