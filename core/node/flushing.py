@@ -145,10 +145,13 @@ def request_eviction(ctx: StepContext, queue: list[CopyId]) -> None:
 
 
 def _will_free_slots(state: NodeState, op: StorageOp) -> bool:
-    moving = state.copies.get(op.copy) if op.copy in state.moves else None
-    return op.kind is OpKind.RELEASE or (
-        moving is not None and moving.condition is Condition.FREEING
-    )
+    """Return whether `op` is a release, or a move or a read of a file that delays one."""
+    if op.kind is OpKind.RELEASE:
+        return True
+    copy = state.copies.get(op.copy)
+    is_freed = copy is not None and copy.condition is Condition.FREEING
+    reads_file = op.kind is OpKind.LOAD and op.tier in state.spares
+    return is_freed and (reads_file or op.copy in state.moves)
 
 
 def _count_slots_that_flush_lacks(ctx: StepContext, queue: list[CopyId]) -> int:
@@ -186,7 +189,7 @@ def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
 
 def end_stalled_flush(state: NodeState, queue: list[CopyId]) -> None:
     if not state.eviction_request[0] and not any(
-        op.kind in (OpKind.CLONE, OpKind.RELEASE) or op.copy in state.moves
+        op.kind is OpKind.CLONE or op.copy in state.moves or _will_free_slots(state, op)
         for op in state.ops.values()
     ):
         queue.clear()

@@ -7,7 +7,7 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import events, orders, requests
-from pinfold.core.effects import CloneInstance, ReleaseInstance
+from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.ids import SLOT_BYTES, Reason, Tier
 from pinfold.core.reports import Heartbeat
 from tests.support.bare_node import C1, C2, C3, C4
@@ -16,6 +16,7 @@ from tests.support.node_harness import (
     make_config,
     make_copy_id,
     make_read,
+    make_spec,
     make_write,
     manifest_of,
 )
@@ -96,6 +97,30 @@ def test_denied_request_for_space_is_repeated(event):
     heartbeat = world.sent_messages(Heartbeat)[-1]
     assert heartbeat.evict == (denied + 1, 2)
     assert heartbeat.keeps_running is isinstance(event, events.Tick)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+@pytest.mark.parametrize("reader", ["scrub", "client"])
+def test_victim_that_is_being_read_needs_no_second_victim(reader, is_stopping):
+    world = NodeHarness(make_config(ssd=2, write_behind=not is_stopping, scrub_ms=100))
+    world.step(events.InstanceFound(C1, make_spec("g"), manifest_of("g"), Tier.SSD))
+    world.register()
+    put_without_disk(world, C2)
+    if reader == "scrub":
+        world.tick(world.node.config.scrub_ms)
+    else:
+        world.step(make_read(C1, 1))  # block 0 would start a promotion
+    assert [load.instance.copy for load in world.pending_operations(LoadBlocks)] == [C1]
+    if is_stopping:
+        world.step(events.EndAsked())
+    request, slots = world.sent_messages(Heartbeat)[-1].evict
+    world.send_order(orders.Free(C1))
+    link = world.node.state.links[0]
+    grant = request, slots, link.number
+    world.step(orders.HeartbeatSeen(0, link.term, link.incarnation, False, evicted=grant))
+    world.complete_all_io()
+    assert max(each.evict for each in world.sent_messages(Heartbeat)) == (request, 2)
+    assert C2 in world.node.state.spares[Tier.SSD]
 
 
 def test_coldest_copy_is_demoted_by_its_running_write():
