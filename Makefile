@@ -247,7 +247,7 @@ alerts: $(STAMP)
 	$(BIN)/python -m tests.alerts
 
 ## Compare with Redis, Mooncake Store and fio (docs/performance.md)
-# About 80 minutes on two idle cores; BENCH_FLAGS="--quick" is shorter.
+# BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
 
