@@ -14,6 +14,8 @@ from tests.engines.variations import ENGINE_OPTIONS, LAYOUTS, MORE_MODELS
 
 pytestmark = require_engine("vllm")
 PROMPT = make_prompt(1, 900)
+HIT_TOKENS = {"eagle": 768, "mtp": 640}
+"""The MTP model has chunks of 160 tokens, and vLLM recomputes the last of the prompt's five."""
 
 
 def make_model_with_draft(folder, method):
@@ -24,7 +26,9 @@ def make_model_with_draft(folder, method):
         return model, {"speculative_config": make_eagle(folder / "draft", model)}
     model = make_model(folder / "model", **MTP_SHAPE)
     add_mtp_layer(model)
-    return model, {"speculative_config": MTP, "dtype": "bfloat16"}
+    # The state's size decides the block size, and its default type depends on the CPU.
+    dtypes = {"dtype": "bfloat16", "mamba_ssm_cache_dtype": "float32"}
+    return model, {"speculative_config": MTP} | dtypes
 
 
 def select_output(answer):
@@ -42,7 +46,7 @@ def test_draft_model_hits_with_equal_tokens_and_proposals(cluster, tmp_path, met
     with start_engine(model, cluster.endpoint, ALWAYS_LOAD, **options) as llm:
         after_restart = llm.ask_with_proposals(PROMPT)
     assert from_own_cache["proposals"]
-    assert after_reset["cached"] == after_restart["cached"] == 768
+    assert after_reset["cached"] == after_restart["cached"] == HIT_TOKENS[method]
     assert select_output(after_reset) == select_output(from_own_cache)
     assert select_output(after_restart) == select_output(from_own_cache)
 

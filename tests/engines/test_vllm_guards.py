@@ -121,12 +121,13 @@ def test_each_transfer_path_restores_a_prompt(empty_tenant_options, tmp_path, fa
     config["engine_id"] = empty_tenant_options["tenant"]
     dtype = "bfloat16" if family == "Qwen3Next" else "float32"
     patches = [split_small_staging_pools]
+    prompt = make_prompt(5, 650)  # Qwen3Next has chunks of 96 or 160 tokens, depending on the CPU
     with start_engine(model, "", kv_transfer_config=config, dtype=dtype, patches=patches) as llm:
         assert not list(Path("/dev/shm").glob(f"*{config['engine_id']}*")), "a kill would leak it"
-        assert llm.ask(make_prompt(5))["cached"] == 0
+        assert llm.ask(prompt)["cached"] == 0
         assert llm.reset("connector")  # which empties the pool too
         llm.settle()
-        assert llm.check(make_prompt(5)) >= 512
+        assert llm.check(prompt) >= 512
 
 
 @SLOW
