@@ -4,6 +4,17 @@ SECTIONS = ("scheduler", "cache", "parallel", "model", "load", "attention")
 RENAMED = {"kv_cache_dtype": "cache_dtype"}
 
 
+def _keep_mla_in_float32(config):
+    """Avoid vLLM's default MLA backend on a CPU with AMX, which refuses float32."""
+    import torch
+    from vllm.v1.attention.backends.registry import AttentionBackendEnum
+
+    model = config.model_config
+    is_float32_mla = model and model.use_mla and model.dtype == torch.float32
+    if is_float32_mla and torch.cpu._is_amx_tile_supported():
+        config.attention_config.backend = AttentionBackendEnum.CPU_MLA
+
+
 def keep_modes_on_cpu(*, is_async):
     """Undo what vLLM's CPU platform silently resets, although its kernels support it.
 
@@ -19,6 +30,7 @@ def keep_modes_on_cpu(*, is_async):
         is_caching = config.cache_config.enable_prefix_caching
         is_chunked = scheduler.enable_chunked_prefill
         step_tokens = scheduler.max_num_batched_tokens
+        _keep_mla_in_float32(config)
         check_config(platform, config)
         config.cache_config.enable_prefix_caching = is_caching
         scheduler.enable_chunked_prefill = is_chunked
