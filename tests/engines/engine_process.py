@@ -28,7 +28,7 @@ from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
 
 from tests.engines.modes import assert_modes, keep_modes_on_cpu
-from tests.engines.states_on_cpu import UnfusedStateCopies
+from tests.engines.states_on_cpu import UnfusedStateCopies, allow_steps_of_one_token
 
 FORK = multiprocessing.get_context("fork")
 multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
@@ -124,6 +124,7 @@ class Engine:
             FORK.Process(target=run_headless_vllm_worker_host, args=(str(model), options)).start()
         if options.get("speculative_config"):
             UnfusedStateCopies().install()
+            allow_steps_of_one_token()
         self.llm = LLM(str(model), **options)
         self.core = self.llm.llm_engine.engine_core.engine_core
         assert_modes(self.core, options)

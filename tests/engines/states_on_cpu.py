@@ -4,7 +4,20 @@ With a draft model, it moves states between blocks with two Triton kernels. This
 same moves with the copies that vLLM uses without a draft model.
 """
 
+import torch
+from vllm import _custom_ops
 from vllm.v1.worker import mamba_utils
+
+
+def allow_steps_of_one_token():
+    """vLLM passes a single state index with a stride that its own kernel refuses."""
+    update = _custom_ops.fused_sigmoid_gating_delta_rule_update_cpu
+
+    def update_with_unit_stride(*, initial_state_indices, **others):
+        indices = initial_state_indices.clone(memory_format=torch.contiguous_format)
+        return update(initial_state_indices=indices, **others)
+
+    _custom_ops.fused_sigmoid_gating_delta_rule_update_cpu = update_with_unit_stride
 
 
 class UnfusedStateCopies:
