@@ -27,7 +27,8 @@ OVER_LOOPBACK = {
     "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1",
     "VLLM_SSM_CONV_STATE_LAYOUT": "DS",
 }
-PROMPT = make_prompt(1)
+PROMPT = make_prompt(1, 650)
+"""The recurrent model has chunks of 96 or 160 tokens, depending on the CPU."""
 
 
 def read_transfer_config_from_guide(role, endpoint):
