@@ -127,7 +127,8 @@ def test_each_transfer_path_restores_a_prompt(empty_tenant_options, tmp_path, fa
         assert llm.ask(prompt)["cached"] == 0
         assert llm.reset("connector")  # which empties the pool too
         llm.settle()
-        assert llm.check(prompt) >= 512
+        whole_chunk_tokens = len(prompt) - len(prompt) % llm.chunk_tokens()
+        assert llm.check(prompt) == whole_chunk_tokens >= 512
 
 
 @SLOW
