@@ -28,6 +28,8 @@ _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 PAGE_BYTES: Final = 4_096
 RANGES_MAX: Final = 8_192
 """The most address ranges in one batched copy. Some drivers crash on larger batches."""
+CANCEL_POLL_S: Final = 0.05
+"""How soon a wait for rows notices a cancellation without `TransferWindow.wake`."""
 
 
 class Piece(NamedTuple):
@@ -73,15 +75,25 @@ class TransferWindow:
             warn_once_of_failed_pinning(size, f"CUDA error {error}", "lower cpu_bytes_to_use")
         return not error
 
-    def take(self, max_rows: int, is_cancelled: Callable[[], bool]) -> list[Any]:
-        """Wait for a free row, and return up to `max_rows` rows. Return none once cancelled."""
+    def take(
+        self, max_rows: int, is_cancelled: Callable[[], bool], *, min_rows: int = 1
+    ) -> list[Any]:
+        """Wait for `min_rows` free rows, and return up to `max_rows`. Return none once cancelled.
+
+        `is_cancelled` is called with the window's lock held.
+        """
         with self._changed:
             while not is_cancelled():
-                if self._free:
+                if len(self._free) >= min_rows:
                     # The lowest rows first: unneeded ones stay untouched, and copies can be merged.
                     return [self._free.pop() for _ in range(min(max_rows, len(self._free)))]
-                self._changed.wait(0.05)
+                self._changed.wait(CANCEL_POLL_S)
         return []
+
+    def wake(self) -> None:
+        """Make each waiting `take` check at once whether it is cancelled."""
+        with self._changed:
+            self._changed.notify_all()
 
     def locate(self, row: Any) -> int:
         """Return a row's offset in `memory`."""

@@ -2,6 +2,9 @@
 
 The engine keeps running meanwhile, and can want some of the blocks back. Their shards are then
 copied first. Those that are not copied in time are dropped, and the rest of the store goes on.
+
+A run never spans two batches, and each run is a record of the directory. So a batch waits until the
+window has all of its rows, and a backlog adds no records. Only wanted shards take whatever is free.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from functools import partial
 from itertools import chain
 from math import inf
 from threading import Condition
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from attrs import define, field
 
@@ -54,6 +57,15 @@ class _Store:
     result: Future[bool] = field(factory=Future)
 
 
+class _BatchPlan(NamedTuple):
+    """The store that is copied next, and the rows that its batch waits for."""
+
+    store: _Store
+    min_rows: int
+    whole_rows: int
+    """The size of the batch in an empty window."""
+
+
 class StorePipeline:
     """Copies stores in their order of arrival, and sends batches of up to `batch_rows` shards."""
 
@@ -63,7 +75,7 @@ class StorePipeline:
         self._transfers = transfers
         self._window = transfers.store_window
         self._copier = copier
-        self._batch_rows = batch_rows
+        self._batch_rows = min(batch_rows, self._window.rows)
         self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
         self.copy_thread = ThreadPoolExecutor(1, "pinfold-copy")
         self._gate = DeviceGate()
@@ -86,6 +98,7 @@ class StorePipeline:
             store.is_computed = True
             store.deadline_s = monotonic() + self._timeout_s
             self._changed.notify_all()
+        self._window.wake()  # the engine may already want this store's blocks
 
     def skip_cached(self, job: Job, cached: CachedShards | None) -> None:
         """Let a store proceed with the shards that are not cached. None drops it."""
@@ -102,6 +115,7 @@ class StorePipeline:
                 store.queued = deque(missing)
             store.is_answered = True
             self._changed.notify_all()
+        self._window.wake()  # the free rows may suffice for this store
 
     def reclaim(
         self, wanted: Mapping[Job, Blocks], wait_s: float, *, awaits_device: bool = True
@@ -117,13 +131,16 @@ class StorePipeline:
                 store.urgent += [shard for shard in store.queued if _has_any(shard, blocks)]
                 store.queued = deque(shard for shard in store.queued if not _has_any(shard, blocks))
             self._changed.notify_all()
+        # The copy thread may be waiting for a whole batch's rows, of these stores or of another.
+        self._window.wake()
 
-            def are_blocks_free() -> bool:
-                return not any(
-                    store.urgent or (store.copying and _has_any(store.copying, blocks))
-                    for store, blocks in stores.items()
-                )
+        def are_blocks_free() -> bool:
+            return not any(
+                store.urgent or (store.copying and _has_any(store.copying, blocks))
+                for store, blocks in stores.items()
+            )
 
+        with self._changed:
             if are_blocks_free():
                 return
             # The engine's next step cannot begin before this event, so waiting for it is free.
@@ -143,9 +160,10 @@ class StorePipeline:
         shards.clear()
 
     def _copy_until_idle(self) -> None:
-        while store := self._await_next_store():
+        while plan := self._await_next_plan():
+            store = plan.store
             try:
-                self._copy_batch(store)
+                self._copy_batch(plan)
             except Exception as error:  # noqa: BLE001  # reported through the result
                 with self._changed:
                     store.error = error
@@ -153,12 +171,12 @@ class StorePipeline:
                     self._drop(store, store.queued)
                     self._changed.notify_all()
 
-    def _await_next_store(self) -> _Store | None:
+    def _await_next_plan(self) -> _BatchPlan | None:
         with self._changed:
             while True:
                 self._end_finished_stores()
-                if (store := self._select_store()) or not self._stores:
-                    return store
+                if (plan := self._plan_batch()) or not self._stores:
+                    return plan
                 self._changed.wait(EXPIRY_POLL_S)
 
     def _end_finished_stores(self) -> None:
@@ -182,19 +200,32 @@ class StorePipeline:
         ready = (store for store in stores if store.queued and store.is_answered)
         return next(chain(urgent, ready), None)
 
-    def _copy_batch(self, store: _Store) -> None:
-        """Copy shards into the window until another store comes first, and start sending them.
+    def _plan_batch(self) -> _BatchPlan | None:
+        if (store := self._select_store()) is None:
+            return None
+        whole_rows = min(len(store.urgent) + len(store.queued), self._batch_rows)
+        min_rows = 1 if store.urgent else whole_rows
+        return _BatchPlan(store, min_rows, whole_rows)
 
-        Whole runs are sent together if the window has enough free rows, and otherwise shorter ones.
+    def _copy_batch(self, plan: _BatchPlan) -> None:
+        """Wait for rows, copy shards into them, and start sending those.
+
+        This does nothing if the plan changes during the wait.
         """
 
-        def is_overtaken() -> bool:
+        def is_outdated() -> bool:
             with self._changed:
                 self._end_finished_stores()
-                return self._select_store() is not store
+                return self._plan_batch() != plan
 
-        wanted = min(len(store.urgent) + len(store.queued), self._batch_rows)
-        rows = self._window.take(wanted, is_overtaken)
+        store = plan.store
+        rows = self._window.take(plan.whole_rows, is_outdated, min_rows=plan.min_rows)
+        if len(rows) < plan.whole_rows:
+            # Only the urgent shards leave early. The others stay together for a later batch.
+            with self._changed:
+                urgent_rows = len(store.urgent)
+            self._window.release(rows[urgent_rows:])
+            rows = rows[:urgent_rows]
         batch: list[Shard] = []
         try:
             while len(batch) < len(rows) and (shard := self._copy_next(store, rows[len(batch)])):
@@ -209,7 +240,7 @@ class StorePipeline:
 
     def _copy_next(self, store: _Store, row: Any) -> Shard | None:
         with self._changed:
-            if self._select_store() is not store:
+            if not self._may_continue_batch(store):
                 return None
             shard = store.copying = (store.urgent or store.queued).popleft()
         try:
@@ -222,6 +253,14 @@ class StorePipeline:
                 self._changed.notify_all()
         store.job.size_bytes += self._copier.chunk_bytes[shard.piece.group]
         return shard
+
+    def _may_continue_batch(self, store: _Store) -> bool:
+        """Return whether a store has a shard to copy, and no urgent store comes first."""
+        first = self._select_store()
+        if first is not None and first.urgent:
+            return first is store
+        # An older store whose lookup has just been answered can wait for the end of this batch.
+        return store.is_answered and bool(store.queued)
 
     def _send(self, store: _Store, batch: Sequence[Shard], rows: Sequence[Any]) -> bool:
         try:
