@@ -140,7 +140,12 @@ class Batcher:
 
     def _adapt_store_size(self, size_bytes: int, elapsed_s: float) -> None:
         bytes_per_s = size_bytes / max(elapsed_s, 1e-6)
-        fitting_bytes = int(bytes_per_s * self._timeout_s * STORE_TIMEOUT_SHARE)
+        target_s = self._timeout_s * STORE_TIMEOUT_SHARE
+        fitting_bytes = int(bytes_per_s * target_s)
+        if elapsed_s <= target_s:
+            # A small batch mostly measures the directory's latency. Shrinking for that would cut
+            # runs short, and give a busy directory more records.
+            fitting_bytes = max(fitting_bytes, self._store_bytes)
         self._store_bytes = min(max(fitting_bytes, STORE_BYTES_MIN), STORE_BYTES_MAX)
 
     def stop(self) -> None:

@@ -178,6 +178,19 @@ def test_store_takes_as_many_whole_runs_as_the_link_allows(batch_s, runs):
     assert halves == sorted(halves)
 
 
+@pytest.mark.parametrize(("small_s", "lengths"), [(TIMEOUT_S / 10, [32]), (TIMEOUT_S / 2, [8] * 4)])
+def test_only_a_late_batch_shortens_later_runs(small_s, lengths):
+    """A small store's rate is low whenever the directory is busy, however fast the link is."""
+    prompt = make_prompt(32, ranks=1, size=8 * MIB)
+    with make_batcher(4) as batcher:
+        batcher.store(prompt, succeed)
+        batcher.store(prompt[:1], lambda batch: slow_clock.skip(small_s) or succeed(batch))
+        batches, _ = record(
+            batcher.store, prompt, lambda batch: slow_clock.skip(TIMEOUT_S / 4) or succeed(batch)
+        )
+    assert list(map(len, batches)) == lengths
+
+
 def test_store_divides_a_run_of_large_chunks():
     with make_batcher(4) as batcher:
         batches, _ = record(batcher.store, make_prompt(32, ranks=1, size=32 * MIB))
