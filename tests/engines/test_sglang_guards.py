@@ -146,6 +146,20 @@ def test_decode_offloading_warns_at_start(storage_factory, caplog):
     assert "cannot see a prefill server's weight updates" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("page", "place", "warnings"),
+    [(1, {}, 1), (8, {}, 1), (16, {}, 0), (1, {"tp_size": 2, "tp_rank": 1}, 0)],
+)
+def test_server_warns_once_about_small_pages(storage_factory, caplog, page, place, warnings):
+    from pinfold.engines.sglang import storage
+
+    storage._warn_once_about_small_pages.cache_clear()
+    for _ in range(2):
+        storage_factory(page=page, place=place)
+    assert caplog.text.count(f"with a page size of {page}, a hit can take longer") == warnings
+    assert caplog.text.count("pass --page-size 64") == warnings
+
+
 def test_changed_pool_or_backup_rule_is_refused(storage_factory, monkeypatch):
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from copy import copy
+from functools import cache
 from itertools import accumulate, compress
 from types import SimpleNamespace
 from typing import Any, Final
@@ -58,6 +59,14 @@ THEIRS: Final = frozenset(
 )
 """The options that SGLang itself reads or adds."""
 HIT_POLICIES: Final = (PoolHitPolicy.ALL_PAGES, PoolHitPolicy.TRAILING_PAGES)
+PAGE_TOKENS_MIN: Final = 16
+"""The smallest page size without a warning.
+
+A hit takes about 0.2 ms of CPU time per page, beside the copy. With pages of 8 tokens, it then
+takes about as long as a prefill at 17,000 tokens per second. With pages of 1, it takes over three
+times as long.
+"""
+PAGE_TOKENS_RECOMMENDED: Final = 64
 
 
 class PinfoldStorage(HiCacheStorage):
@@ -107,6 +116,9 @@ class PinfoldStorage(HiCacheStorage):
         super().register_mem_pool_host(mem_pool_host)
         pool = mem_pool_host
         config = self._config
+        is_first_rank = config.tp_rank == config.pp_rank == config.attn_cp_rank == 0
+        if is_first_rank and pool.page_size < PAGE_TOKENS_MIN:
+            _warn_once_about_small_pages(pool.page_size)
         direct = bool(config.extra_config.get("interface_v1"))
         pool_layout = read_pool_layout(pool)
         self._has_markers = not pool.size_per_token
@@ -504,6 +516,16 @@ def _warn_about_unhashed_inputs() -> None:
             "pinfold: cannot see a prefill server's weight updates or a request's embeddings when "
             "offloading; update this server first, and give such requests a unique cache_salt"
         )
+
+
+@cache  # a process can have several backends, at once or in turn
+def _warn_once_about_small_pages(page_tokens: int) -> None:
+    log.warning(
+        "pinfold: with a page size of %d, a hit can take longer than its prefill, because each "
+        "page is one chunk; pass --page-size %d",
+        page_tokens,
+        PAGE_TOKENS_RECOMMENDED,
+    )
 
 
 def _make_marker() -> memoryview:
