@@ -9,7 +9,7 @@ from abc import abstractmethod, update_abstractmethods
 from contextlib import suppress
 from functools import reduce
 from importlib import import_module
-from threading import Lock
+from threading import Event, Lock
 from unittest.mock import Mock, patch
 
 LONG_LOOKUP_TIMEOUTS = {
@@ -227,6 +227,35 @@ def limit_load_rate(_, chunk_s):
         return load(transfers, shards, *args)
 
     Transfers.load = wait_and_load
+
+
+def hold_first_sglang_load(release_file, _):
+    """Make the first load hang until a file exists. SGLang's deadline counts only meanwhile.
+
+    So a slow host can neither end the prefetch before that load begins, nor end a later one.
+    """
+    from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+
+    from pinfold.engines.sglang import PinfoldStorage
+    from tests.support.waiting import wait_until
+
+    lengthen_lookup_timeouts(None)
+    is_held = Event()
+    load = PinfoldStorage._load
+    has_expired = UnifiedRadixCache._prefetch_deadline_expired
+
+    def load_after_release(storage, chunks):
+        is_held.set()
+        # A load that raised would be a miss, and so hide that SGLang has waited for it.
+        with suppress(AssertionError):
+            wait_until(release_file.exists, "the test releases the load", wait_s=120)
+        return load(storage, chunks)
+
+    def has_expired_while_held(tree, operation):
+        return is_held.is_set() and not release_file.exists() and has_expired(tree, operation)
+
+    PinfoldStorage._load = load_after_release
+    UnifiedRadixCache._prefetch_deadline_expired = has_expired_while_held
 
 
 def change_sglang_worker(changes, _):

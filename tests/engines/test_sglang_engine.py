@@ -16,7 +16,7 @@ from pinfold import connect
 from tests.compatibility.releases import extract_release
 from tests.engines.forked import EngineProxy, make_prompt
 from tests.engines.helpers import SLOW, list_run_lengths, read_command_from_docs, require_engine
-from tests.engines.patches import change_sglang_worker, use_adapters_of
+from tests.engines.patches import change_sglang_worker, hold_first_sglang_load, use_adapters_of
 from tests.engines.sharing import check_engines_share_cache, run_process
 from tests.engines.test_sglang import storage_factory, stub_imports_fixture  # noqa: F401  fixtures
 from tests.support.waiting import wait_until
@@ -36,13 +36,18 @@ CPU_FLAGS = [
     "--grammar-backend=none",
     "--hicache-ratio=2",
 ]
+LONG_PREFETCH = {"prefetch_timeout_base": 600}
+"""Keeps SGLang's default prefetch policy from giving up a hit on a slow host."""
 
 
 @contextmanager
-def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {}), patches=None):
+def start_engines(
+    model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {}), patches=None, prefetch=LONG_PREFETCH
+):
     """Start an engine with the documented flags for each dict of backend options in `extras`.
 
     `patches` has functions that first run in an engine's process, by the engine's position.
+    `prefetch` has the deadline of every engine's prefetches.
     """
     *documented, config = read_command_from_docs("sglang", endpoint)[3:]
     documented[documented.index("MODEL")] = str(model)
@@ -61,8 +66,7 @@ def start_engines(model, endpoint, folder, flags=CPU_FLAGS, extras=({}, {}), pat
             engine = EngineProxy(process, stack.enter_context(parent_end), output)
             stack.callback(lambda engine=engine: print(engine.read_log()))
             own_flags = [
-                json.dumps(json.loads(config) | extra),
-                "--hicache-storage-prefetch-policy=wait_complete",
+                json.dumps(json.loads(config) | prefetch | extra),
                 f"--file-storage-path={output.name}.files",
             ]
             if patches and len(engines) in patches:
@@ -97,6 +101,21 @@ def test_identity_of_release_0_7_stays_unless_the_worker_differs(cluster, model,
         assert current.generate(prompts) == [(512, tokens)]
         for engine in changed:
             assert engine.generate(prompts) == [(0, tokens)]
+
+
+@SLOW
+def test_default_prefetch_policy_recomputes_a_hung_load(cluster, model, tmp_path):
+    """The load ends after its request, and must not disturb the next hit."""
+    release_file = tmp_path / "release"
+    patches = {1: partial(hold_first_sglang_load, release_file)}
+    prompts = [make_prompt(seed, 516) for seed in (1, 2)]
+    started = start_engines(model, cluster.endpoint, tmp_path, patches=patches, prefetch={})
+    with started as (writer, reader), connect(cluster.endpoint) as cache:
+        [(_, first_tokens), (_, second_tokens)] = writer.generate(prompts)
+        wait_until(lambda: sum(list_run_lengths(cache)) == 16, "all pages are stored", wait_s=120)
+        assert reader.generate(prompts[:1]) == [(0, first_tokens)]
+        release_file.touch()
+        assert reader.generate(prompts[1:]) == [(512, second_tokens)]
 
 
 def transfer_pages(method, storage):

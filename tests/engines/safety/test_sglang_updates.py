@@ -8,6 +8,7 @@ import pytest
 
 from tests.engines.helpers import SLOW, make_lora, read_command_from_docs, require_engine
 from tests.engines.safety.drivers import ALL, PROMPTS, SGLang, are_equal, count_shared_tokens
+from tests.engines.test_sglang_engine import LONG_PREFETCH
 
 pytestmark = require_engine("sglang")
 
@@ -122,7 +123,7 @@ def test_kv_that_outlives_an_update_is_not_stored(engines, trained):
 
 
 def attach_backend(server):
-    config = json.loads(read_command_from_docs("sglang", "")[-1]) | server.options
+    config = json.loads(read_command_from_docs("sglang", "")[-1]) | LONG_PREFETCH | server.options
     del config["revision_file"]
     assert server.engine.post(
         "attach_hicache_storage",
