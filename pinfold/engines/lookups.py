@@ -106,6 +106,8 @@ class Answer:
     """The latest query about the chunk, which may still be running."""
     routes: Sequence[Route | None] = ()
     """The route of each of the chunk's shards, in their order."""
+    source: str = ""
+    """The nodes and tiers of the shards, as one name."""
     is_hit: bool = False
     is_foreign: bool = False
     """Whether a shard was found in another cell than the engine's."""
@@ -114,12 +116,11 @@ class Answer:
     is_stored: bool = False
     """Whether this engine has stored the chunk since the query."""
 
-    @property
-    def source(self) -> str:
-        """The nodes and tiers of the shards, as one name."""
-        # With a cell list, a node's name includes its cell.
-        distinct = {(route.node, route.tier): route for route in self.routes if route}
-        return "+".join(sorted(map(describe_source, distinct.values())))
+
+def _describe_sources(routes: Iterable[Route | None]) -> str:
+    # With a cell list, a node's name includes its cell.
+    distinct = {(route.node, route.tier): route for route in routes if route}
+    return "+".join(sorted(map(describe_source, distinct.values())))
 
 
 class SharedAnswers:
@@ -476,6 +477,7 @@ class Lookup:
             # A failed query must not take a hit away from the requests that have found it.
             if found.is_confirmed or not answer.is_hit:
                 answer.routes = routes
+                answer.source = _describe_sources(routes)
                 answer.is_hit = all(routes)
                 answer.is_foreign = any(map(self._chunks.foreign_prefixes.is_foreign, routes))
 

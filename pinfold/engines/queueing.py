@@ -3,17 +3,21 @@
 vLLM passes over a request that is not ready, and gives each step's tokens to the running requests
 first. A long prefill that starts meanwhile would delay the hit until its own end.
 
-Holding that prefill back leaves the device idle, so every wait here has a bound. The specification
-has the rules in "vLLM queue order".
+vLLM also passes over a prefill that is held back, and runs a request that has loaded ahead of all
+that are waiting. So the requests behind a held one are held too.
+
+Holding leaves the device idle, so every wait here has a bound. The specification has the rules in
+"vLLM queue order".
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import deque
 from itertools import count
 from math import inf
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define
 
@@ -25,124 +29,259 @@ WAIT_MAX_S: Final = 1.0
 """An engine that has only had hits overestimates that prefill, or has no estimate."""
 WASTE_SHARE: Final = 0.02
 """The share of time that an engine may spend on waits that run out."""
+SHORT_STEP_SHARE: Final = 0.25
+"""A request whose uncached part is at most this share of a step may pass a deferred one."""
+STEPS_AHEAD_MAX: Final = 2
+"""No further long hit starts while the loading ones have more uncached steps than this.
+
+That keeps the device busy. More would only delay the urgent requests that arrive meanwhile.
+"""
 QUICK_LOOKUP_S: Final = 0.005
 """The longest wait for lookups in one step, and the age up to which a lookup is awaited."""
 SLOW_LOOKUP_S: Final = 0.05
 
 
 @define
-class _Request:
+class Allowance:
+    """A wait for a transfer, which starts after the steps that could not report its end."""
+
+    steps_until_wait: int
+    wait_s: float
+    deadline_s: float = inf
+
+    def end_step(self, now_s: float) -> None:
+        self.steps_until_wait -= 1
+        if self.steps_until_wait == 0:
+            self.deadline_s = now_s + self.wait_s
+
+    def is_over(self, now_s: float) -> bool:
+        return now_s >= self.deadline_s
+
+
+class _Position(NamedTuple):
+    """A request's position in the queue. As in vLLM, a lower priority number comes first."""
+
     priority: int
-    """As in vLLM, a lower number comes first."""
     arrival: int
+
+
+@define
+class _Request:
+    position: _Position
+    queued_tokens: int
+    """Those of its prompt, or 0 once it has started."""
     first_hold: float = inf
     """Its position among the arrivals. Later hits of a higher priority could starve the request."""
-    prefill_tokens: int = 0
+    uncached_tokens: int = 0
+    is_hit: bool = False
+    is_held: bool = False
+    has_failed_load: bool = False
+    """Whether vLLM has yet to take the request out of those that hold blocks."""
 
-    def is_behind(self, other: _Request) -> bool:
-        is_later = (self.priority, self.arrival) > (other.priority, other.arrival)
-        return is_later and other.arrival < self.first_hold
+
+@define
+class _Load:
+    uncached_tokens: int
+    """The prefill that follows the load, or 0 once the allowance is over."""
+    allowance: Allowance
 
 
 @define
 class _Place:
     """That of a request which is loading."""
 
-    request: _Request
+    position: _Position
     lead_tokens: int
     """The prefill that later requests may still start ahead of it."""
-    wait_s: float
-    steps_until_wait: int
-    deadline_s: float = inf
+    allowance: Allowance
     has_held: bool = False
+
+    def is_ahead_of(self, request: _Request) -> bool:
+        return self.position < request.position and self.position.arrival < request.first_hold
+
+
+class _Turns:
+    """The positions of the deferred requests that later ones must not pass."""
+
+    def __init__(self) -> None:
+        self._sorted: list[_Position] = []
+        self._renewed: set[_Position] = set()
+        """Those that were deferred in this step."""
+        self._awaited: set[_Position] = set()
+        """Those for which another request was held in this step."""
+
+    def __contains__(self, position: _Position) -> bool:
+        index = bisect_left(self._sorted, position)
+        return self._sorted[index : index + 1] == [position]
+
+    def keep(self, position: _Position) -> None:
+        self._renewed.add(position)
+        if position not in self:
+            insort(self._sorted, position)
+
+    def remove(self, position: _Position) -> None:
+        if position in self:
+            del self._sorted[bisect_left(self._sorted, position)]
+
+    def try_hold(self, position: _Position, *, is_short: bool) -> bool:
+        if not self._sorted or position <= self._sorted[0]:
+            return False
+        first = self._sorted[0]
+        if is_short and position.priority == first.priority:
+            return False
+        self._awaited.add(first)
+        return True
+
+    def end_step(self) -> None:
+        # vLLM itself passes over some requests, as at its limit of LoRA adapters. It does not ask
+        # about those, and the queue must not wait for them.
+        if any(position in self for position in self._awaited - self._renewed):
+            self._sorted = [position for position in self._sorted if position in self._renewed]
+        self._renewed.clear()
+        self._awaited.clear()
 
 
 class QueuePlaces:
-    """Decides which prefills wait for the loads ahead of them.
+    """Decides which requests wait for the loads and the deferred requests ahead of them.
 
     `report_steps` is the number of steps that the engine schedules until it learns of the end of
     even an instant load. They may be long, because the device still has earlier work.
+    `step_tokens` is the size of a full step.
     """
 
-    def __init__(self, report_steps: int) -> None:
+    def __init__(self, report_steps: int, step_tokens: int) -> None:
         self._report_steps = report_steps
+        self._step_tokens = step_tokens
         self._arrivals = count()
         self._requests: dict[str, _Request] = {}
+        self._queued_tokens = 0
+        self._turns = _Turns()
         self._places: dict[str, _Place] = {}
-        self._loads_s: dict[str, float] = {}
-        """The estimate of each running load, with or without a place."""
+        self._loads: dict[str, _Load] = {}
+        """The running loads, with or without a place."""
         self._paused_until_s = -inf
         self._has_last_load_failed = False
 
-    def add_request(self, request: str, priority: int) -> None:
-        self._requests[request] = _Request(priority, next(self._arrivals))
+    def add_request(self, request: str, priority: int, tokens: int) -> None:
+        self._requests[request] = _Request(_Position(priority, next(self._arrivals)), tokens)
+        self._queued_tokens += tokens
 
     def remove_request(self, request: str) -> None:
-        self._requests.pop(request, None)
+        if record := self._requests.pop(request, None):
+            self._leave_queue(record)
         self._places.pop(request, None)
-        self._loads_s.pop(request, None)
+        self._loads.pop(request, None)
+
+    def _leave_queue(self, record: _Request) -> None:
+        self._turns.remove(record.position)
+        self._queued_tokens -= record.queued_tokens
+        record.queued_tokens = 0
+        record.uncached_tokens = 0
+        record.is_held = False
+
+    def count_other_queued_tokens(self, request: str) -> int:
+        """Return the length of the other prompts that have started neither load nor prefill."""
+        return self._queued_tokens - self._requests[request].queued_tokens
+
+    def make_allowance(self, wait_s: float) -> Allowance:
+        return Allowance(self._report_steps, wait_s)
 
     def start_load(
         self, request: str, tokens: int, *, load_s: float, prefill_s: float, now_s: float
     ) -> None:
         """Keep a hit's place, unless these estimates show that it is not worth waiting for."""
+        record = self._requests[request]
+        self._loads[request] = _Load(record.uncached_tokens, self.make_allowance(WAIT_MAX_S))
+        self._leave_queue(record)
         wait_s = min(max(SHORT_LOAD_S, WAIT_SHARE * prefill_s), WAIT_MAX_S)
-        # Loads take turns, so they slow each other down.
-        shared_load_s = load_s + sum(min(load_s, other_s) for other_s in self._loads_s.values())
-        self._loads_s[request] = load_s
-        self._requests[request].prefill_tokens = 0  # it may have been held as a miss
         is_paused = self._has_last_load_failed or now_s < self._paused_until_s
-        if shared_load_s <= wait_s and not is_paused:
-            self._places[request] = _Place(
-                self._requests[request],
-                lead_tokens=tokens,
-                wait_s=wait_s,
-                steps_until_wait=self._report_steps,
-            )
+        if load_s <= wait_s and not is_paused:
+            self._places[request] = _Place(record.position, tokens, self.make_allowance(wait_s))
 
     def end_load(self, request: str, *, has_failed: bool) -> None:
         """From now on, vLLM itself puts the request first."""
-        if request not in self._loads_s:
+        if request not in self._loads:
             return  # it was aborted, or another connector has loaded it
-        del self._loads_s[request]
+        del self._loads[request]
         self._places.pop(request, None)
+        self._requests[request].has_failed_load = has_failed
         self._has_last_load_failed = has_failed
 
-    def was_held(self, request: str) -> bool:
-        return self._requests[request].first_hold < inf
-
-    def try_hold(self, request: str, prefill_tokens: int) -> bool:
-        """Return whether a prefill must wait: it would cost a hit more than the hit saves."""
+    def try_hold(self, request: str, uncached_tokens: int, *, is_hit: bool) -> bool:
+        """Return whether a request must start neither its load nor its prefill in this step."""
         record = self._requests[request]
-        record.prefill_tokens = prefill_tokens
-        holders = [each for each in self._list_ahead(record) if prefill_tokens > each.lead_tokens]
+        record.uncached_tokens = uncached_tokens
+        record.is_hit = is_hit
+        record.is_held = self._must_wait(record)
+        record.has_failed_load = False
+        if record.is_held:
+            self._turns.keep(record.position)
+        return record.is_held
+
+    def try_hold_again(self, request: str) -> bool:
+        """Like `try_hold`, for a request that is being held already. False for any other."""
+        record = self._requests[request]
+        if not record.is_held:
+            return False
+        return self.try_hold(request, record.uncached_tokens, is_hit=record.is_hit)
+
+    def _must_wait(self, record: _Request) -> bool:
+        if record.has_failed_load:
+            # vLLM would recompute it ahead of every waiting request. One hold puts it among them.
+            return True
+        is_short = record.uncached_tokens <= SHORT_STEP_SHARE * self._step_tokens
+        if self._turns.try_hold(record.position, is_short=is_short):
+            return True
+        if not record.is_hit:
+            return self._try_hold_for_places(record)
+        tokens_ahead = sum(load.uncached_tokens for load in self._loads.values())
+        return not is_short and tokens_ahead > STEPS_AHEAD_MAX * self._step_tokens
+
+    def _try_hold_for_places(self, record: _Request) -> bool:
+        """Return whether a prefill would cost a hit ahead of it more than that hit saves."""
+        ahead = self._list_ahead(record)
+        holders = [place for place in ahead if record.uncached_tokens > place.lead_tokens]
         for place in holders:
             place.has_held = True
-        if holders and not self.was_held(request):
+        if holders and record.first_hold == inf:
             record.first_hold = next(self._arrivals)
         return bool(holders)
+
+    def has_places(self) -> bool:
+        """Return whether any running load is still worth waiting for."""
+        return bool(self._places)
+
+    def keep_turn(self, request: str) -> None:
+        """Keep later requests from passing one that this step defers without `try_hold`."""
+        self._turns.keep(self._requests[request].position)
+
+    def give_up_turn(self, request: str) -> None:
+        self._turns.remove(self._requests[request].position)
 
     def start_prefill(self, request: str) -> None:
         """Count the tokens that `try_hold` has let pass, now that they have their blocks."""
         record = self._requests[request]
         for place in self._list_ahead(record):
-            place.lead_tokens -= record.prefill_tokens
-        record.prefill_tokens = 0
+            place.lead_tokens -= record.uncached_tokens
+        self._leave_queue(record)
 
     def _list_ahead(self, record: _Request) -> list[_Place]:
-        return [place for place in self._places.values() if record.is_behind(place.request)]
+        return [place for place in self._places.values() if place.is_ahead_of(record)]
 
     def end_step(self, now_s: float) -> None:
+        self._turns.end_step()
+        for load in self._loads.values():
+            load.allowance.end_step(now_s)
+            if load.allowance.is_over(now_s):
+                load.uncached_tokens = 0
         for request, place in list(self._places.items()):
-            place.steps_until_wait -= 1
-            if place.steps_until_wait == 0:
-                place.deadline_s = now_s + place.wait_s
-            if now_s < place.deadline_s:
+            place.allowance.end_step(now_s)
+            if not place.allowance.is_over(now_s):
                 continue
             del self._places[request]
             if place.has_held:
                 # The estimates are wrong, as with a node that has just hung.
-                self._paused_until_s = now_s + place.wait_s / WASTE_SHARE
+                self._paused_until_s = now_s + place.allowance.wait_s / WASTE_SHARE
                 self._places.clear()
                 return
 

@@ -49,6 +49,9 @@ class Worker:
     def list_loaded_blocks(self):
         return [n for n, block in enumerate(self.layer) if (block == n + 1).all()]
 
+    def take_times(self):
+        return [(each.source, each.chunks, each.seconds) for each in self.pipeline.take_samples()]
+
     def close(self):
         self.pipeline.close()
         self.transfers.close()
@@ -209,7 +212,7 @@ def test_each_source_is_charged_its_own_time(make_worker, pass_time):
     worker = make_worker(threads=1, rows=16)
     call_before(worker.transfers, "load", lambda batch: pass_time(batch[0].chunk[0]))
     assert worker.load([1, 7, 2], "ab").result()
-    assert worker.pipeline.take_samples() == [("a", 2, 1), ("b", 1, 7)]
+    assert worker.take_times() == [("a", 2, 1), ("b", 1, 7)]
 
 
 def test_concurrent_fetches_share_their_time(make_worker, pass_time):
@@ -217,7 +220,7 @@ def test_concurrent_fetches_share_their_time(make_worker, pass_time):
     together = Barrier(2, lambda: pass_time(8))
     call_before(worker.transfers, "load", lambda _: together.wait(WAIT_S))
     assert all(result.result() for result in [worker.load([0]), worker.load([1])])
-    assert worker.pipeline.take_samples() == 2 * [("a", 1, 4)]
+    assert worker.take_times() == 2 * [("a", 1, 4)]
 
 
 def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
@@ -226,16 +229,87 @@ def test_timeout_is_a_slow_sample_and_a_miss_is_none(make_worker, pass_time):
     call_before(worker.transfers, "load", lambda _: pass_time(60))
     assert not worker.load([STORED, 0, 1]).result()
     assert not worker.load([0]).result(), "loads fail at once after a timeout"
-    assert worker.pipeline.take_samples() == [("a", 3, 180)]
+    [sample] = worker.pipeline.take_samples()
+    assert (sample.chunks, sample.seconds, sample.has_timed_out) == (3, 180, True)
 
 
-def test_single_probe_writes_no_block_and_fails_no_load(make_worker, pass_time):
+@pytest.fixture
+def stalled_worker(make_worker, pass_time):
+    """Its last load from the source "a" has timed out, as does any of the shard `STORED`."""
+    worker = make_worker(threads=1, rows=2)
+    call_before(worker.transfers, "load", lambda batch: pass_time(60 * (SHARDS[STORED] in batch)))
+    assert not worker.load([STORED], "a").result()
+    return worker
+
+
+def test_timeout_fails_only_its_source_for_two_seconds(stalled_worker, pass_time):
+    assert [stalled_worker.load([0], source).result() for source in "aba"] == [False, True, False]
+    pass_time(2)
+    assert stalled_worker.load([0], "a").result()
+
+
+@pytest.mark.parametrize("has_success_between", [False, True])
+def test_timeouts_of_two_sources_in_a_row_fail_all(stalled_worker, has_success_between):
+    assert not has_success_between or stalled_worker.load([0], "c").result()
+    assert not stalled_worker.load([STORED], "b").result()
+    assert stalled_worker.load([0], "c").result() == has_success_between
+
+
+def test_successful_probe_lets_its_source_load_at_once(stalled_worker):
+    pipeline = stalled_worker.pipeline
+    pipeline.take_samples()
+    pipeline.start_probe(TEMPLATE, list_shards([0]))
+    wait_until(lambda: not pipeline._running, "the probe ends")
+    [sample] = pipeline.take_samples()
+    assert (sample.is_probe, sample.has_timed_out) == (True, False)
+    assert stalled_worker.load([1]).result()
+
+
+@pytest.mark.parametrize(("batch_s", "times"), [(0.2, []), (0.5, [("a", 2, 1)])])
+def test_long_load_reports_its_rate_while_it_runs(make_worker, pass_time, batch_s, times):
+    worker = make_worker(threads=1, rows=2)
+    is_fetching = Event()
+    may_end = Event()
+
+    def fetch(batch):
+        if batch == [SHARDS[1]]:
+            is_fetching.set()
+            may_end.wait(WAIT_S)
+        pass_time(batch_s)
+
+    call_before(worker.transfers, "load", fetch)
+    result = worker.load([0, 1])
+    is_fetching.wait(WAIT_S)
+    early = worker.pipeline.take_samples() + worker.pipeline.take_samples()
+    may_end.set()
+    assert result.result()
+    [last] = worker.pipeline.take_samples()
+    assert [(each.source, each.chunks, each.seconds) for each in early] == times
+    assert all(each.load == last.load for each in early)
+    assert worker.load([2]).result()
+    assert worker.pipeline.take_samples()[0].load != last.load
+
+
+def test_hung_probe_delays_no_load(make_worker):
+    worker = make_worker(threads=1, rows=2)
+    may_end = Event()
+    call_before(worker.transfers, "load", lambda batch: SHARDS[0] in batch and may_end.wait())
+    worker.pipeline.start_probe(TEMPLATE, list_shards([0]))
+    try:
+        assert worker.load([1, 2], "b").result(WAIT_S)
+    finally:
+        may_end.set()
+
+
+def test_one_probe_per_source_writes_no_block_and_fails_no_load(make_worker, pass_time):
     worker = make_worker(threads=1, rows=2)
     queued = Event()
-    worker.transfers.load_threads.submit(queued.wait)
+    worker.transfers.probe_threads.submit(queued.wait)
     call_before(worker.transfers, "load", lambda _: pass_time(60))
     worker.pipeline.start_probe(TEMPLATE, list_shards([0, STORED]))
-    worker.pipeline.start_probe(TEMPLATE, list_shards([2], "b"))
+    worker.pipeline.start_probe(TEMPLATE, list_shards([2]))
+    worker.pipeline.start_probe(TEMPLATE, list_shards([3], "b"))
     queued.set()
-    assert wait_until(worker.pipeline.take_samples, "the probe ends") == [("a", 2, 120)]
+    wait_until(lambda: not worker.pipeline._running, "the probes end")
+    assert sorted(worker.take_times()) == [("a", 2, 120), ("b", 1, 60)]
     assert (worker.load([1]).result(), worker.list_loaded_blocks()) == (True, [1])

@@ -14,7 +14,13 @@ from pinfold import LocalCache
 from pinfold.core.ids import Key, Layout, Tier, compute_sibling_ids, group_id
 from pinfold.engines import lookups
 from pinfold.engines.chunks import Chunks
-from pinfold.engines.lookups import Answer, ChunkSequence, KeyTemplate, Lookup, SharedAnswers
+from pinfold.engines.lookups import (
+    ChunkSequence,
+    KeyTemplate,
+    Lookup,
+    SharedAnswers,
+    _describe_sources,
+)
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.waiting import wait_until
 
@@ -148,4 +154,4 @@ def test_lookup_makes_no_key_per_chunk(cache, shared):
 def test_source_names_each_node_and_tier_once():
     places = [("n2", Tier.DRAM), ("n1", Tier.SSD), ("n1", Tier.DRAM), ("n2", Tier.DRAM)]
     routes = [SimpleNamespace(cell="", node=node, tier=tier) for node, tier in places]
-    assert Answer(None, [*routes, None]).source == "/n1/DRAM+/n1/SSD+/n2/DRAM"
+    assert _describe_sources([*routes, None]) == "/n1/DRAM+/n1/SSD+/n2/DRAM"

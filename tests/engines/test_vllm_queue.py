@@ -27,12 +27,22 @@ class Queue:
         self.scheduled = []
         for module in ("lookups", "vllm.manager", "vllm.request_lookup"):
             monkeypatch.setattr(f"pinfold.engines.{module}.monotonic", lambda: self.now_s)
-        engine.serve_cold(HIT)
-        assert engine.scheduler.kv_cache_manager.reset_prefix_cache()
+        self.cache(HIT)
         engine.forward = lambda step: self.scheduled.extend(step.num_scheduled_tokens)
         transfers = engine.workers[0]._worker._transfers
         load = transfers.load
         transfers.load = lambda *args: self.may_load.wait() and load(*args) and self.is_load_intact
+
+    def cache(self, *prompts):
+        self.engine.serve_cold(*prompts)
+        assert self.engine.scheduler.kv_cache_manager.reset_prefix_cache()
+
+    def list_loading(self):
+        jobs = self.engine.workers[0]._worker._jobs.values()
+        return [job.request for job in jobs if job.is_load]
+
+    def wait_for_loads(self):
+        wait([job.steps[0] for job in self.engine.workers[0]._worker._jobs.values()])
 
     def add(self, prompt, **options):
         name = self.engine.add(prompt, max_offload_tokens=0, **options)
@@ -97,10 +107,72 @@ def test_decoding_and_short_prefills_go_on(start):
     decoding = queue.add([4], max_tokens=100)
     queue.add(HIT)
     queue.add(LONG)
-    short = queue.add([5] * 10)
-    queue.add([6] * 10)  # both together would cost the hit more than it saves
-    assert queue.run() == [decoding, short]
+    queue.add([7] * 9)  # over a quarter of a step
+    short = queue.add([5] * 7)
+    other_short = queue.add([8] * 8)
+    queue.add([6] * 2)  # all three together would cost the hit more than it saves
+    assert queue.run() == [decoding, short, other_short]
     assert queue.scheduled.count(decoding) == STEPS
+
+
+@pytest.mark.parametrize("model", [{}, {"window_groups": 1}, {"recurrent_groups": 1}], ids=str)
+def test_held_miss_is_passed_only_by_hits_with_a_short_rest(start, model):
+    queue = start(**model)
+    prefixes = [[4] * 2, [5] * 2]
+    queue.cache(*prefixes)
+    hit, long = queue.add(HIT), queue.add(LONG)
+    later = queue.add(prefixes[0] + [6] * 9)
+    short = queue.add(prefixes[1] + [6] * 8)
+    assert queue.run() == []
+    assert queue.list_loading() == [hit, short]
+    order = queue.finish()
+    assert order.index(long) < order.index(later)
+    assert queue.engine.finish(later, short) == [2, 2]
+
+
+@pytest.mark.parametrize(("policy", "may_pass"), [("priority", False), ("fcfs", True)])
+def test_lower_priority_does_not_pass_a_held_miss(start, policy, may_pass):
+    queue = start(policy=policy)
+    queue.add(HIT)
+    queue.add(LONG)
+    short = queue.add([4], priority=1)
+    assert queue.run() == [short] * may_pass
+
+
+def test_request_keeps_its_turn_while_another_loads_its_prefix(start):
+    queue = start()
+    hit, same_prefix = queue.add(HIT), queue.add(HIT + [4] * 40)
+    later = queue.add([5] * 10)  # the hit alone would let it pass
+    assert queue.run() == []
+    queue.now_s += 1
+    assert queue.run(2) == [later]
+    assert queue.finish() == [hit, same_prefix]
+
+
+def test_urgent_miss_waits_for_few_loading_hits(start):
+    queue = start(policy="priority")
+    prefixes = [[4 + n] * 2 for n in range(8)]
+    queue.cache(*prefixes)
+    hits = [queue.add(prefix + [20] * 40, priority=1) for prefix in prefixes]
+    assert queue.run() == []
+    assert queue.list_loading() == hits[:2]
+    queue.may_load.set()
+    queue.wait_for_loads()
+    urgent = queue.add(LONG)
+    assert queue.finish().index(urgent) <= 2
+    assert queue.engine.finish(*hits) == [2] * len(hits)
+
+
+def test_failed_load_is_recomputed_behind_an_urgent_miss(start):
+    queue = start(policy="priority")
+    queue.is_load_intact = False
+    hit = queue.add(HIT, priority=1)
+    assert queue.run(1) == []
+    queue.may_load.set()
+    queue.wait_for_loads()
+    assert queue.run(1) == []  # which reports the failure
+    urgent = queue.add(LONG)
+    assert queue.finish() == [urgent, hit]
 
 
 def test_preempted_request_is_not_held(start):
@@ -191,6 +263,37 @@ def may_answer(monkeypatch):
     monkeypatch.setattr(Lookup, "run", lambda lookup: event.wait() and run(lookup))
     yield event
     event.set()
+
+
+@pytest.mark.parametrize("is_directory_down", [False, True])
+def test_repeated_lookup_keeps_its_turn_if_the_directory_is_up(
+    start, may_answer, is_directory_down
+):
+    queue = start()
+    outdated = queue.add(LONG)
+    queue.now_s += 11
+    later = queue.add([4] * 40)
+    may_answer.clear()
+    queue.manager._chunks._known.is_directory_down = is_directory_down
+    assert queue.run(1) == [later] * is_directory_down
+    may_answer.set()
+    assert queue.finish() == ([later, outdated] if is_directory_down else [outdated, later])
+
+
+def test_held_requests_repeat_their_lookups_once_and_together(start):
+    queue = start()
+    queue.add(HIT)
+    held = [queue.add(LONG), queue.add([4] * 320)]
+    lookups = []
+    for _ in range(3):
+        assert queue.run(1) == []
+        lookups.append([queue.manager.get_lookup(name).current for name in held])
+        wait([lookup.result for lookup in lookups[-1]])
+        queue.manager.places._places[queue.list_loading()[0]].allowance.steps_until_wait = STEPS
+        assert queue.run(1) == []
+        queue.now_s += 11
+    assert set(lookups[0]).isdisjoint(lookups[1])
+    assert lookups[1] == lookups[2]
 
 
 def test_quick_lookup_costs_no_step(start, may_answer, monkeypatch):

@@ -70,7 +70,7 @@ def test_idle_engine_recomputes_slow_hits_until_they_recover(cluster, tmp_path, 
         answers = {}
         while name not in answers:
             answers |= llm.run_steps(1)
-        assert answers[name]["cached"] == 512, "an engine with one other request loads"
+        assert answers[name]["cached"] == 0, "a busy engine recomputes too"
         for other in others:
             llm.abort(other)
         llm.settle()

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
+from itertools import count
+from math import inf
 from threading import Lock
-from typing import Any
+from typing import Any, Final
 
 from attrs import define, field
 
 from pinfold.engines.batching import BATCH_BYTES_MAX, BATCH_BYTES_MIN
 from pinfold.engines.lookups import KeyTemplate
+from pinfold.engines.rates import LoadSample
 from pinfold.engines.transfer.gate import DeviceGate
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import BlockCopier
 from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, Transfers
 from pinfold.system.clock import monotonic
+
+PROGRESS_S: Final = 0.25
+"""A longer load reports its rate while it runs, so that others do not pile up behind it."""
 
 
 def count_useful_rows(row_bytes: int, threads: int) -> int:
@@ -45,21 +51,62 @@ class _SharedClock:
             return self._share_s
 
 
+class _Stalls:
+    """The sources whose loads fail at once, because one of them has just timed out.
+
+    Lookups still find a hung node's chunks, and each queued load would wait for its own timeout.
+    """
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._until_s: dict[str, float] = {}
+        self._all_until_s = -inf
+        self._last_timeout: str | None = None
+        """The source of the last fetch, if that has timed out."""
+
+    def record_timeout(self, source: str, until_s: float) -> None:
+        with self._lock:
+            now_s = monotonic()
+            self._until_s = {name: end_s for name, end_s in self._until_s.items() if end_s > now_s}
+            self._until_s[source] = until_s
+            # The fault may be this host's link, and the sources would then time out one by one.
+            if self._last_timeout not in (None, source):
+                self._all_until_s = until_s
+            self._last_timeout = source
+
+    def record_success(self, source: str) -> None:
+        with self._lock:
+            self._until_s.pop(source, None)
+            self._all_until_s = -inf
+            self._last_timeout = None
+
+    def is_stalled(self, source: str) -> bool:
+        return monotonic() < max(self._all_until_s, self._until_s.get(source, -inf))
+
+
 @define
 class _Part:
     """The shards of a load that have one source."""
 
+    source: str
     shards: list[Shard] = field(factory=list)
-    fetches: list[tuple[int, float]] = field(factory=list)
-    """The size and the time of each batch that was fetched or has timed out."""
+    timed_shards: int = 0
+    """Those of the batches that were fetched or have timed out."""
+    fetch_s: float = 0.0
+    has_timed_out: bool = False
+    has_news: bool = False
+    """Whether a batch was timed since the last sample."""
 
 
 @define(eq=False)
 class _Load:
     job: Job
     template: KeyTemplate | None
-    is_probe: bool = False
-    parts: dict[str, _Part] = field(factory=lambda: defaultdict(_Part))
+    number: int
+    probed_source: str | None = None
+    """None unless this is a probe."""
+    parts: Sequence[_Part] = ()
+    started_s: float = inf
     batches: deque[tuple[_Part, list[Shard]]] = field(factory=deque)
     """Those that no thread has taken yet."""
     result: Future[bool] = field(factory=Future)
@@ -70,6 +117,10 @@ class _Load:
     has_failed: bool = False
     error: Exception | None = None
 
+    @property
+    def is_probe(self) -> bool:
+        return self.probed_source is not None
+
 
 class LoadPipeline:
     """Spreads each load over the load threads of `transfers`. Loads take turns by batch."""
@@ -79,14 +130,14 @@ class LoadPipeline:
         self._window = transfers.load_window
         self._copier = copier
         self._threads = transfers.threads
-        self._submit_fetch = transfers.load_threads.submit
         self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
         self._gate = DeviceGate()
-        self._stalled_until_s = 0.0
-        self._lock = Lock()  # guards the running loads
+        self._stalls = _Stalls()
+        self._numbers = count()
+        self._lock = Lock()  # guards the running loads and the samples
         self._running: set[_Load] = set()
         self._clock = _SharedClock()
-        self._samples: deque[tuple[str, int, float]] = deque()
+        self._samples: list[LoadSample] = []
 
     def start(
         self, job: Job, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
@@ -96,28 +147,60 @@ class LoadPipeline:
         The load takes no thread or row until the job's event has passed. It fails without shards
         or without a `template`. Once the result is set, no thread accesses the blocks.
         """
-        load = _Load(job, template, tasks=1)  # its first task is the wait at the gate
+        # Its first task is the wait at the gate.
+        load = _Load(job, template, next(self._numbers), tasks=1)
         with self._lock:
             self._running.add(load)
         self._gate.admit(job, partial(self._run_task, self._enter_pipeline, load, shards))
         return load.result
 
     def _enter_pipeline(self, load: _Load, shards: Iterable[tuple[str, Shard]]) -> None:
-        self._submit(self._submit_fetch, self._plan_batches, load, shards)
+        self._submit_fetch(self._plan_batches, load, shards)
 
     def start_probe(
-        self, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
+        self, template: KeyTemplate | None, shards: Sequence[tuple[str, Shard]]
     ) -> None:
-        """Fetch shards only to time their sources, unless another probe is running."""
+        """Fetch shards of one source only to time it, unless it is being probed already."""
+        source, _ = shards[0]
         with self._lock:
-            if any(load.is_probe for load in self._running):
+            if any(load.probed_source == source for load in self._running):
                 return
-        probe = _Load(Job("", True, None), template, is_probe=True)
-        self._submit(self._submit_fetch, self._plan_batches, probe, shards)
+        probe = _Load(Job("", True, None), template, next(self._numbers), probed_source=source)
+        self._submit_fetch(self._plan_batches, probe, shards)
 
-    def take_samples(self) -> list[tuple[str, int, float]]:
-        """Return each source of the finished loads, with its shards and the time to fetch them."""
-        return [self._samples.popleft() for _ in range(len(self._samples))]
+    def take_samples(self) -> list[LoadSample]:
+        """Return the new samples of finished loads, long ones and probes.
+
+        They count shards instead of chunks, and do not name their worker.
+        """
+        with self._lock:
+            for load in self._running:
+                if load.is_probe or monotonic() - load.started_s > PROGRESS_S:
+                    self._add_samples(load)
+            samples = self._samples
+            self._samples = []
+        return samples
+
+    def _add_samples(self, load: _Load) -> None:
+        for part in load.parts:
+            if not part.has_news:
+                continue
+            part.has_news = False
+            sample = LoadSample(
+                worker=0,
+                source=part.source,
+                chunks=len(part.shards),
+                seconds=len(part.shards) * part.fetch_s / part.timed_shards,
+                load=load.number,
+                has_timed_out=part.has_timed_out,
+                is_probe=load.is_probe,
+            )
+            self._samples.append(sample)
+
+    def _submit_fetch(self, task: Callable[..., None], load: _Load, *args: Any) -> None:
+        # The probes of hung sources would otherwise keep the load threads from healthy ones.
+        threads = self._transfers.probe_threads if load.is_probe else self._transfers.load_threads
+        self._submit(threads.submit, task, load, *args)
 
     def _submit(
         self, submit: Callable[..., object], task: Callable[..., None], load: _Load, *args: Any
@@ -138,20 +221,21 @@ class LoadPipeline:
             if load.tasks:
                 return
             self._running.remove(load)
-        for source, part in load.parts.items():
-            if part.fetches:
-                sizes, times = zip(*part.fetches, strict=True)
-                seconds = len(part.shards) * sum(times) / sum(sizes)
-                self._samples.append((source, len(part.shards), seconds))
+            self._add_samples(load)
         if load.error is None:
             load.result.set_result(not load.has_failed and not load.batches)
         else:
             load.result.set_exception(load.error)
 
     def _plan_batches(self, load: _Load, shards: Iterable[tuple[str, Shard]]) -> None:
+        parts: dict[str, _Part] = {}
         for source, shard in shards:
-            load.parts[source].shards.append(shard)
-        for part in load.parts.values():
+            if source not in parts:
+                parts[source] = _Part(source)
+            parts[source].shards.append(shard)
+        load.parts = list(parts.values())
+        load.started_s = monotonic()
+        for part in load.parts:
             size = self._choose_batch_size(len(part.shards))
             for first in range(0, len(part.shards), size):
                 load.batches.append((part, part.shards[first : first + size]))
@@ -162,10 +246,10 @@ class LoadPipeline:
         """End this fetching task, and queue others up to the limit, behind those of other loads."""
         with self._lock:
             load.fetchers -= 1
-            count = max(0, min(self._threads - load.fetchers, len(load.batches)))
-            load.fetchers += count
-        for _ in range(count):
-            self._submit(self._submit_fetch, self._fetch_next_batch, load)
+            added = max(0, min(self._threads - load.fetchers, len(load.batches)))
+            load.fetchers += added
+        for _ in range(added):
+            self._submit_fetch(self._fetch_next_batch, load)
 
     def _choose_batch_size(self, shards: int) -> int:
         """Give every thread a batch, and leave rows for the one that is uploading."""
@@ -175,14 +259,16 @@ class LoadPipeline:
         return max(1, min(share, limit))
 
     def _fetch_next_batch(self, load: _Load) -> None:
-        def is_cancelled() -> bool:
-            return load.has_failed or load.job.is_dropped or monotonic() < self._stalled_until_s
-
         try:
             part, batch = load.batches.popleft()
         except IndexError:  # other threads have taken the rest
             self._replace_fetcher(load)  # one of them may have put shards back since
             return
+
+        def is_cancelled() -> bool:
+            is_stalled = not load.is_probe and self._stalls.is_stalled(part.source)
+            return is_stalled or load.has_failed or load.job.is_dropped
+
         rows = self._window.take(len(batch), is_cancelled)
         if rest := batch[len(rows) :]:
             load.batches.appendleft((part, rest))
@@ -209,11 +295,15 @@ class LoadPipeline:
             elapsed_s = self._clock.add_fetches(-1) - share_s
         has_timed_out = not is_fetched and monotonic() > deadline_s - 0.1
         if is_fetched or has_timed_out:
-            part.fetches.append((len(batch), elapsed_s))
-        # A node has stopped responding. Until its lease expires, lookups still find its chunks,
-        # and each queued request would wait for a timeout of its own.
-        if has_timed_out and not load.is_probe:
-            self._stalled_until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
+            with self._lock:
+                part.timed_shards += len(batch)
+                part.fetch_s += elapsed_s
+                part.has_timed_out |= has_timed_out
+                part.has_news = True
+        if is_fetched:
+            self._stalls.record_success(part.source)
+        elif has_timed_out and not load.is_probe:
+            self._stalls.record_timeout(part.source, deadline_s + LOAD_TIMEOUT_MS / 1_000)
         return is_fetched
 
     def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:

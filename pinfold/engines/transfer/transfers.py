@@ -26,8 +26,8 @@ class Transfers:
     """Moves batches in a transfer process, or without `uses_process` in the calling threads.
 
     `options` are those of `Chunks`. `chunk_bytes` has the size of a shard for each `Piece.group`.
-    `load` and `store` block, so call them in `load_threads` and `store_threads`. Once they have
-    returned or raised, nothing accesses their rows.
+    `load` and `store` block, so call them in `load_threads`, `probe_threads` and `store_threads`.
+    Once they have returned or raised, nothing accesses their rows.
     """
 
     def __init__(
@@ -46,6 +46,7 @@ class Transfers:
         self.threads: int = options["threads"]
         self.load_timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
         self.load_threads = ThreadPoolExecutor(self.threads, "pinfold-load")
+        self.probe_threads = ThreadPoolExecutor(self.threads, "pinfold-probe")
         self.store_threads = ThreadPoolExecutor(self.threads, "pinfold-store")
         self._chunk_bytes = chunk_bytes
         self._health = health
@@ -57,9 +58,8 @@ class Transfers:
         if uses_process:
             descriptors = [window.descriptor for window in windows]
             timeout_s = self.load_timeout_ms / 1_000
-            self._mover = TransferProcess(
-                options, descriptors, 2 * self.threads, timeout_s, use_threads, log
-            )
+            calls = 3 * self.threads  # one for each thread of the three pools
+            self._mover = TransferProcess(options, descriptors, calls, timeout_s, use_threads, log)
         else:
             self._mover = use_threads()
 
@@ -111,5 +111,6 @@ class Transfers:
     def close(self) -> None:
         """Wait for the batches in flight, and disconnect."""
         self.load_threads.shutdown(cancel_futures=True)
+        self.probe_threads.shutdown(cancel_futures=True)
         self.store_threads.shutdown(cancel_futures=True)
         self._mover.close()

@@ -1,43 +1,29 @@
-"""Recomputes a hit instead of loading it, if that is clearly faster and the engine is idle.
+"""Recomputes a hit instead of loading it, if its source has timed out or is clearly slower.
 
-The scheduler times its prefills, and the workers report the times of their loads. To notice a
-recovery, the workers fetch some declined chunks in the background and discard them: a probe.
-
-A hit is declined if all of these hold:
-
-- The slowest worker's load would take more than 50 ms, and more than 1.5 times as long as
-  recomputing.
-- The engine has no other request. Otherwise the load saves device time for those.
-- The request is not a hand-off.
-
-A source's rate is the best of its last three loads of similar or larger size, so the first three
-slow loads from each source proceed. The rate excludes the upload and the wait for other loads. An
-engine that has only had hits knows its prefill rate only from the prompts' uncached tails. If those
-are a few tokens long, it underestimates the rate and keeps loading until its first miss.
-
-A declined chain is still marked as used and prefetched, so its next request may find it in memory.
-To detect a recovery, the workers fetch some declined chains in the background and discard them. A
-source gets at most one such probe in ten times the load's duration, within 1 to 30 s. After one
-fast probe, loads proceed again.
-
-A probe's chunks count as `loaded` in the metrics.
+The scheduler times its prefills, and the workers report the times and timeouts of their loads. To
+notice a recovery, the workers fetch a few declined chunks in the background and discard them: a
+probe. The specification has the rules in "vLLM slow hits".
 """
 
 from __future__ import annotations
 
 import weakref
 from collections import Counter
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
 from attrs import define
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
 
-from pinfold.engines.rates import LoadSample
+from pinfold.engines.queueing import Allowance
+from pinfold.engines.rates import PROBE_SHARE, SHORT_LOAD_S, LoadSample, is_load_too_slow
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import log
 from pinfold.engines.vllm.transfer import Transfer
 from pinfold.system.clock import monotonic
+
+PROBE_WAIT_MAX_S: Final = 0.25
 
 
 @define
@@ -74,46 +60,87 @@ class RecomputePolicy:
         self._may_decline = may_decline
         self.rates = manager.rates
         self._prefills: dict[str, _Prefill] = {}
-        self._declined: dict[str, tuple[int, dict[bytes, str]]] = {}
-        """The tokens and chunks declined in this step. A request may still fail to get blocks."""
+        self._declined_tokens: dict[str, int] = {}
+        """Those of this step, by request. A request may still be held, or fail to get blocks."""
+        self._probes: list[Transfer] = []
+        self._awaited_probes: dict[str, Allowance] = {}
+        """The sources whose hits wait for a probe."""
         wrap_method(scheduler, "update_from_output", self._on_step_end)
 
-    def try_decline(self, request: str, computed_tokens: int, hit_tokens: int) -> bool:
-        """Return whether to recompute the hit that follows a request's computed tokens."""
-        if not self._may_decline or self._manager.get_request_lookup_record(request).handoff:
-            return False
-        if self._scheduler.get_num_unfinished_requests() > 1:
-            return False
-        end = computed_tokens + hit_tokens
-        sources = self._manager.find_hit_sources(request, computed_tokens, end)
-        prefill_s = self.rates.estimate_prefill_s(hit_tokens, end)
-        if not self.rates.is_load_too_slow(Counter(sources.values()), prefill_s):
-            return False
-        self._declined[request] = hit_tokens, sources
-        return True
+    def limit_hit(self, request: str, start: int, hit_tokens: int) -> int | None:
+        """Return how many tokens of a hit to load, or None while a probe has yet to show that.
 
-    def start_step(self, scheduler_output: Any) -> Transfer | None:
-        """Time the step's new prompts, and count its declined hits. Return a probe, if due."""
+        The hit begins at the token `start`.
+        """
+        if not self._may_decline:
+            return hit_tokens
+        end = start + hit_tokens
+        sources = self._manager.find_hit_sources(request, start, end)
+        timed_out = set(filter(self.rates.has_timed_out, set(sources.values())))
+        suspects = {chunk: source for chunk, source in sources.items() if source in timed_out}
+        if suspects:
+            end = self._manager.find_hit_end(request, start, end, missing=suspects)
+            sources = self._manager.find_hit_sources(request, start, end) if end > start else {}
+        load = Counter(sources.values())
+        prefill_s = self.rates.estimate_prefill_s(end - start, end)
+        if self._would_arrive_late(request, load, prefill_s, end):
+            end = start
+            # A source that is slow only beside other loads needs no probe, as those measure it.
+            if is_load_too_slow(self.rates.estimate_load_s(load), prefill_s):
+                suspects |= sources
+        if suspects:
+            self._start_probes(request, suspects, start, hit_tokens)
+            if not self._awaited_probes.keys().isdisjoint(suspects.values()):
+                return None
+        self._declined_tokens[request] = start + hit_tokens - end
+        return end - start
+
+    def _would_arrive_late(
+        self, request: str, load: Mapping[str, int], prefill_s: float, context_tokens: int
+    ) -> bool:
+        if self._manager.get_request_lookup_record(request).handoff:
+            return False  # a decoding engine is not meant to compute prompts
+        queued_tokens = self._manager.places.count_other_queued_tokens(request)
+        queue_s = self.rates.estimate_prefill_s(queued_tokens, context_tokens)
+        return is_load_too_slow(self.rates.estimate_shared_load_s(load), prefill_s, queue_s)
+
+    def _start_probes(
+        self, request: str, suspects: Mapping[bytes, str], start: int, hit_tokens: int
+    ) -> None:
         now_s = monotonic()
-        probe = None
+        for source, count in Counter(suspects.values()).items():
+            # Only hits start probes, so the first one after a pause would miss a recovery.
+            if self.rates.is_probe_outdated(source, now_s):
+                prefill_s = self.rates.estimate_prefill_s(hit_tokens, start + hit_tokens)
+                wait_s = min(max(SHORT_LOAD_S, PROBE_SHARE * prefill_s), PROBE_WAIT_MAX_S)
+                self._awaited_probes[source] = self._manager.places.make_allowance(wait_s)
+            if size := self.rates.take_probe_size(source, count, now_s):
+                chunks = [chunk for chunk in suspects if suspects[chunk] == source]
+                self._probes.append(self._manager.prepare_probe(request, chunks[:size]))
+
+    def count_declined_tokens(self, request: str) -> None:
+        """Call once a request has its blocks."""
+        if tokens := self._declined_tokens.pop(request, 0):
+            self._manager.token_counts["declined"] += tokens
+            log.info_once(
+                "pinfold: recomputing hits whose load would take longer; "
+                'vllm:pinfold_tokens counts them as "declined"'
+            )
+
+    def start_step(self, scheduler_output: Any) -> list[Transfer]:
+        """Time the step's new prompts, and return its probes."""
+        now_s = monotonic()
         for new in scheduler_output.scheduled_new_reqs:
             tokens = self._scheduler.requests[new.req_id].num_tokens - new.num_computed_tokens
             self._prefills[new.req_id] = _Prefill(now_s, tokens)
-        for request, (tokens, sources) in self._declined.items():
-            if request in scheduler_output.num_scheduled_tokens:
-                self._manager.token_counts["declined"] += tokens
-                log.info_once(
-                    "pinfold: recomputing hits whose load would take longer; "
-                    'vllm:pinfold_tokens counts them as "declined"'
-                )
-                probe = probe or self._make_probe(request, sources, now_s)
-        self._declined.clear()
-        return probe
-
-    def _make_probe(self, request: str, sources: dict[bytes, str], now_s: float) -> Transfer | None:
-        due = self.rates.take_sources_to_probe(Counter(sources.values()), now_s)
-        chunks = [chunk for chunk, source in sources.items() if source in due]
-        return self._manager.prepare_probe(request, chunks) if chunks else None
+        for source, allowance in list(self._awaited_probes.items()):
+            allowance.end_step(now_s)
+            if allowance.is_over(now_s):
+                del self._awaited_probes[source]
+        self._declined_tokens.clear()
+        probes = self._probes
+        self._probes = []
+        return probes
 
     def _on_step_end(self, update: Any, scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
         for request, prefill in list(self._prefills.items()):

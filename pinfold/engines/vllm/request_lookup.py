@@ -40,6 +40,8 @@ class RequestLookup:
         self._is_queued = True
         """Whether the scheduler has yet to consider the request."""
         self._is_awaited = False
+        self.is_repeat = False
+        """Whether `current` has replaced an earlier lookup."""
         self._is_counted = False
         self._is_released = False
         self._has_failed_load = False
@@ -107,9 +109,14 @@ class RequestLookup:
             lookup.answers |= previous.answers
         lookup.result = self._threads.submit(lookup.run)
         self.current = lookup
+        self.is_repeat = previous is not None
 
     def is_pending(self) -> bool:
         return self.current is not None and self.current.is_pending()
+
+    def has_deferred(self) -> bool:
+        """Return whether vLLM's last questions had to wait. The lookup may have ended since."""
+        return self._is_awaited or self.is_pending()
 
     def must_wait(self) -> bool:
         """Return whether vLLM needs an answer that is still pending."""
@@ -118,6 +125,7 @@ class RequestLookup:
     def prepare_answers(self, local_tokens: int) -> None:
         """Get ready for vLLM's questions about the chunks behind its own cached prefix."""
         self._local_tokens = local_tokens
+        self._is_awaited = False
         if not self._has_failed_load and self._is_outdated():
             self.start()
         self._is_queued = False
@@ -125,8 +133,13 @@ class RequestLookup:
             self.current.local_tokens = local_tokens
 
     def return_to_queue(self) -> None:
-        """Note that the request was held back, so that its miss can still become outdated."""
-        self._is_queued = True
+        """Note that the request was held back, so that its first answers can become outdated."""
+        self._is_queued = not self.is_repeat
+
+    def has_queued_too_long(self) -> bool:
+        if self.current is None or not self._is_queued:
+            return False
+        return monotonic() - self.current.started_s > OUTDATED_S
 
     def _is_outdated(self) -> bool:
         lookup = self.current
@@ -136,7 +149,7 @@ class RequestLookup:
             return True  # the request was preempted, or has new input
         if not self._is_queued or not lookup.result.done():
             return False
-        if monotonic() - lookup.started_s > OUTDATED_S:
+        if self.has_queued_too_long():
             return True
         # A request ahead of it may have stored chunks that the engine itself no longer has.
         wanted = lookup.list_needed(self._local_tokens, self._count_loadable_tokens())
