@@ -279,7 +279,7 @@ def start_modelless_engine(
     is_pinfold = "endpoint" in options
     if is_pinfold:
         # Without a model, every load would be slower than recomputing.
-        options |= {"model": "m", "revision": "1", "recompute_slow_loads": False}
+        options = {"model": "m", "revision": "1", "recompute_slow_loads": False} | options
     transfer = KVTransferConfig(
         kv_connector="PinfoldConnector" if is_pinfold else "OffloadingConnector",
         kv_connector_module_path="pinfold.engines.vllm" if is_pinfold else None,
