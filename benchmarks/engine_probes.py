@@ -84,6 +84,13 @@ def _wait_until_ready(process: subprocess.Popen[str]) -> Probe:
 
 
 @contextmanager
+def start_probe(module: str) -> Iterator[Probe]:
+    """Yield only this checkout's probe. Raises NotInstalledError."""
+    with _start_program(_find_python_with_engines(), str(ROOT), module) as ours:
+        yield _wait_until_ready(ours)
+
+
+@contextmanager
 def start_probes(module: str, *args: str, python: str = "") -> Iterator[tuple[Probe, Probe]]:
     """Yield this checkout's probe and the release's. Raises NotInstalledError.
 

@@ -1,28 +1,22 @@
 """A busy vLLM's time to the first token, against no cache, its offloading and the last release.
 
-`vllm_queue_probe.py` has the engine. Time is virtual, so the host's speed does not matter.
+The fixed mixes are here, `vllm_seeds.py` draws others, and `vllm_queue_probe.py` has the engine.
+Time is virtual, so the host's speed does not matter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from statistics import mean
 from typing import NamedTuple
 
+from benchmarks import vllm_seeds
 from benchmarks.bounds import check_ceiling
 from benchmarks.engine_probes import Probe, start_probes
 from benchmarks.last_release import VERSION
 from benchmarks.measure import RunSize, SectionResult, Table, format_figure, log_progress
 from benchmarks.peers import NotInstalledError
-
-
-class Shape(NamedTuple):
-    """A prompt, in chunks of 256 tokens."""
-
-    cached_chunks: int
-    new_chunks: int
-
+from benchmarks.vllm_trials import BATCH, Shape, Trial, describe_load
 
 SHORT_MISS = Shape(0, 8)
 LONG_MISS = Shape(0, 125)
@@ -45,8 +39,6 @@ COLUMNS = {
 END = "Last request"
 REQUESTS = 200
 SEEDS = 3
-BATCH = 50
-"""A load at which the requests arrive almost at once."""
 Times = dict[str, float]
 """The mean seconds to the first token for each of `COLUMNS`, and the time until the `END`."""
 
@@ -54,7 +46,6 @@ Times = dict[str, float]
 class Case(NamedTuple):
     mix: str
     load: float
-    """The device's utilization by prefills without a cache."""
     uncached_max: float
     """The bound on the mean of all requests, relative to no cache."""
     fault: str = ""
@@ -63,8 +54,7 @@ class Case(NamedTuple):
 
     @property
     def name(self) -> str:
-        load = "a batch" if self.load == BATCH else f"{self.load:.0%}"
-        return ", ".join(filter(None, [self.mix, load, self.fault]))
+        return ", ".join(filter(None, [self.mix, describe_load(self.load), self.fault]))
 
     def list_shapes(self) -> list[Shape]:
         shares = zip(SHAPES, MIXES[self.mix], strict=True)
@@ -84,26 +74,11 @@ CASES = (
     Case("Long hits", BATCH, uncached_max=0.16),
     Case("Short hits", 0.85, uncached_max=0.86, fault="slow link"),
     Case("Half hits", 0.85, uncached_max=0.43, fault="slow link"),
-    Case("Long hits", 2, uncached_max=1.0, fault="slow link"),
-    Case("Short hits", 0.85, uncached_max=1.12, fault="hung node"),
-    Case("Half hits", 0.85, uncached_max=1.33, fault="hung node"),
+    Case("Long hits", 2, uncached_max=0.4, fault="slow link"),
+    Case("Short hits", 0.85, uncached_max=1.07, fault="hung node"),
+    Case("Half hits", 0.85, uncached_max=1.07, fault="hung node"),
     Case("Long hits", 2, uncached_max=1.05, fault="hung node"),
 )
-
-
-class Trial(NamedTuple):
-    shapes: Sequence[Shape]
-    load: float
-    fault: str
-    admits_during_steps: bool
-    seed: int
-
-
-class Outcome(NamedTuple):
-    waits_s: list[float]
-    """Each request's time to its first token, in the order of `Trial.shapes`."""
-    end_s: float
-    computed_chunks: int
 
 
 class Result(NamedTuple):
@@ -118,12 +93,7 @@ def measure_times(probe: Probe, system: str, case: Case, *, admits_during_steps:
     trials = [
         Trial(shapes, case.load, case.fault, admits_during_steps, seed) for seed in range(SEEDS)
     ]
-    outcomes = [Outcome(**probe(system, trial._asdict())) for trial in trials]
-    expected = sum(shape.new_chunks for shape in shapes)
-    if system == "none" or case.fault == "hung node":
-        expected += sum(shape.cached_chunks for shape in shapes)
-    if (computed := {each.computed_chunks for each in outcomes}) != {expected}:
-        raise RuntimeError(f"{case.name}: {system} computed {computed} chunks, and not {expected}")
+    outcomes = [trial.run(probe, system) for trial in trials]
     waits_s = [pair for each in outcomes for pair in zip(shapes, each.waits_s, strict=True)]
     times = {END: mean(each.end_s for each in outcomes)}
     for column, members in COLUMNS.items():
@@ -134,7 +104,7 @@ def measure_times(probe: Probe, system: str, case: Case, *, admits_during_steps:
 
 def list_failures(case: Case, result: Result) -> list[str]:
     """Where most requests hit, misses may pay for the hits' gain, so only the mean has a bound."""
-    release_max = {"All": 1.05, END: 1.02}
+    release_max = {"All": 1.05 if case.fault else 1.03, END: 1.02}
     uncached_max = {"All": case.uncached_max}
     if case.mix == "Short hits":
         release_max |= {"2k miss": 1.1, "32k miss": 1.1}
@@ -180,13 +150,19 @@ def _format_ratio(result: Result, column: str) -> str:
 
 
 def run(_size: RunSize) -> SectionResult:
-    section = SectionResult(f"{SEEDS} seeds of {REQUESTS} random arrivals, in virtual time.")
+    section = SectionResult(
+        f"{SEEDS} seeds of {REQUESTS} random arrivals for each mix, and {vllm_seeds.REQUESTS} "
+        "arrivals for each generated workload, in virtual time."
+    )
     try:
         with start_probes("vllm_queue_probe") as probes:
             by_admission = {
                 "between steps": measure_cases(probes, admits_during_steps=False),
                 "during steps": measure_cases(probes, admits_during_steps=True),
             }
+            ours, _ = probes
+            fitted = vllm_seeds.measure_seeds(ours, vllm_seeds.FITTED_SEEDS)
+            others = vllm_seeds.measure_seeds(ours, vllm_seeds.OTHER_SEEDS)
     except NotInstalledError as error:
         section.missing.append(str(error))
         return section
@@ -207,4 +183,6 @@ def run(_size: RunSize) -> SectionResult:
             failures = list_failures(case, result)
             section.failures += [f"{case.name}, {admission}: {each}" for each in failures]
         section.tables += [times, ratios]
+    section.tables.append(vllm_seeds.make_table(fitted, others))
+    section.failures += vllm_seeds.list_failures(fitted)
     return section

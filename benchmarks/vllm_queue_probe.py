@@ -10,18 +10,18 @@ from __future__ import annotations
 import os
 import random
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from itertools import accumulate
+from itertools import accumulate, count
 from math import inf
 from statistics import mean
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from attrs import define
+from attrs import define, field
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
@@ -30,8 +30,10 @@ from benchmarks.clusters import CELL, TENANT, run_site
 from benchmarks.engine_probes import answer_requests
 from pinfold.engines import chunks, lookups
 from pinfold.engines.rates import SAMPLES, LoadSample
+from pinfold.engines.transfer import loads as load_pipeline
 from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS
 from pinfold.engines.vllm import manager, recompute, request_lookup
+from pinfold.engines.vllm.catalog import Options
 from tests.engines.modelless import CHUNK_TOKENS, Model, ModellessEngine, start_modelless_engine
 
 MODEL = Model(prompt_chunks_max=328, device_prompts=16, is_async=True)
@@ -47,6 +49,8 @@ SLOWDOWN = 10
 BATCH_CHUNKS = 3
 LOAD_THREADS = 4
 LOAD_TIMEOUT_S = LOAD_TIMEOUT_MS / 1_000
+PROGRESS_S = getattr(load_pipeline, "PROGRESS_S", inf)  # release 0.9 reports only finished loads
+LOAD_NUMBERS = count()
 DECODED_TOKENS_MAX = 4_000
 PAUSE_S = 1_000
 """The time between two runs, in which the connector's timers expire."""
@@ -60,6 +64,7 @@ class Arrival(NamedTuple):
     user: int
     cached_chunks: int
     new_chunks: int
+    priority: int = 0
 
     @property
     def prefix(self) -> list[int]:
@@ -110,14 +115,36 @@ class VirtualTime:
 
 @define(eq=False)
 class Load:
-    number: int
-    job: Any
+    job_id: int | None
+    """None for a probe."""
+    request: str
+    transfer: Any
+    started_s: float
     ready_s: float
     chunks_left: int
+    number: int = field(factory=lambda: next(LOAD_NUMBERS))
     end_s: float = inf
     has_failed: bool = False
-    chunk_s: float = 0.0
-    """What a worker would measure, or 0 if it has fetched nothing."""
+    new_chunk_s: float = 0.0
+    """What a worker would measure, or 0 if it has fetched nothing since its last sample."""
+
+    @property
+    def is_probe(self) -> bool:
+        return self.job_id is None
+
+    def take_samples(self, now_s: float) -> list[LoadSample]:
+        """Return what `LoadPipeline` would."""
+        is_long = self.is_probe or now_s - self.started_s > PROGRESS_S
+        is_due = self.end_s <= now_s or (is_long and not self.has_failed)
+        if not (is_due and self.new_chunk_s):
+            return []
+        samples = []
+        for source, size in Counter(self.transfer.sources.values()).items():
+            seconds = size * self.new_chunk_s
+            fields = 0, source, size, seconds, self.number, self.has_failed, self.is_probe
+            samples.append(LoadSample._make(fields[: len(LoadSample._fields)]))  # 0.9 has fewer
+        self.new_chunk_s = 0.0
+        return samples
 
 
 class Link:
@@ -138,7 +165,7 @@ class Link:
             self._free_s = start_s + batch * self._chunk_s
             load.ready_s = self._free_s
             load.chunks_left -= batch
-            load.chunk_s = self._chunk_s
+            load.new_chunk_s = self._chunk_s
             if not load.chunks_left:
                 load.end_s = self._free_s
 
@@ -151,11 +178,16 @@ class HungLink:
 
     def run_until(self, loads: Sequence[Load], _time_s: float) -> None:
         for load in [each for each in loads if not each.has_failed]:
+            load.has_failed = True
+            if load.is_probe:
+                load.new_chunk_s = LOAD_TIMEOUT_S
+                load.end_s = load.ready_s + LOAD_TIMEOUT_S
+                continue
             if load.ready_s >= self._timeout_s + LOAD_TIMEOUT_S:
                 self._timeout_s = load.ready_s + LOAD_TIMEOUT_S
-                load.chunk_s = LOAD_TIMEOUT_S / min(load.chunks_left, LOAD_THREADS * BATCH_CHUNKS)
+                in_flight = min(load.chunks_left, LOAD_THREADS * BATCH_CHUNKS)
+                load.new_chunk_s = LOAD_TIMEOUT_S / in_flight
             load.end_s = max(load.ready_s, self._timeout_s)
-            load.has_failed = True
 
 
 def make_link(system: str, fault: str = "") -> Link | HungLink:
@@ -175,12 +207,13 @@ class Run:
         time: VirtualTime,
         link: Link | HungLink,
         arrivals: Sequence[Arrival],
+        pause_s: float = PAUSE_S,
     ) -> None:
         self._engine = engine
         self._scheduler = engine.scheduler
         self._time = time
         self._link = link
-        self._device_free_s = time.now_s + PAUSE_S
+        self._device_free_s = time.now_s + pause_s
         time.advance_to(self._device_free_s)
         self._coming = deque(each._replace(time_s=time.now_s + each.time_s) for each in arrivals)
         self._waiting: dict[str, Arrival] = {}
@@ -188,9 +221,11 @@ class Run:
         self._loads: list[Load] = []
         self._decoder = ""
         self.waits_s: dict[int, float] = {}
-        self.computed_tokens = 0
+        self.computed_tokens = Counter[int]()
+        """By user, as `waits_s`."""
+        self.declined_tokens = 0
 
-    def serve(self, *, admits_during_steps: bool) -> None:
+    def serve(self, *, admits_during_steps: bool = False) -> None:
         assert self._scheduler.kv_cache_manager.reset_prefix_cache()
         while self._coming or self._waiting:
             self._keep_decoding()
@@ -218,13 +253,20 @@ class Run:
         while self._coming and self._coming[0].time_s <= time_s:
             arrival = self._coming.popleft()
             self._time.advance_to(arrival.time_s)
-            self._waiting[self._engine.add(arrival.prompt, max_offload_tokens=0)] = arrival
+            options = {"priority": arrival.priority} if arrival.priority else {}
+            name = self._engine.add(arrival.prompt, max_offload_tokens=0, **options)
+            self._waiting[name] = arrival
 
     def _queue_step(self) -> None:
         step, output = self._engine.schedule()
-        scheduled = step.num_scheduled_tokens
-        tokens = sum(scheduled[name] for name in scheduled if name in self._waiting)
-        self.computed_tokens += tokens
+        if self._engine.workers:
+            counts = self._scheduler.connector._manager.token_counts
+            self.declined_tokens += counts.pop("declined", 0)
+        tokens = 0
+        for name, scheduled in step.num_scheduled_tokens.items():
+            if arrival := self._waiting.get(name):
+                self.computed_tokens[arrival.user] += scheduled
+                tokens += scheduled
         start_s = max(self._time.now_s, self._device_free_s)
         end_s = start_s + STEP_S + tokens / CHUNK_TOKENS * PREFILL_CHUNK_S
         if self._coming and not self._waiting:
@@ -232,51 +274,57 @@ class Run:
             end_s += max(0, (self._coming[0].time_s - end_s) // STEP_S) * STEP_S
         # pinfold's loads run beside their step's forward pass, and vLLM's own follow it.
         ready_s = start_s if self._engine.workers else end_s
-        for number, job in getattr(step.kv_connector_metadata, "load_jobs", {}).items():
-            self._loads.append(Load(number, job, ready_s, len(job.dst_spec.block_ids)))
+        self._start_loads(step.kv_connector_metadata, ready_s)
         self._device_free_s = end_s
         self._steps.append((step, output, end_s))
+
+    def _start_loads(self, meta: Any, ready_s: float) -> None:
+        for job_id, job in getattr(meta, "load_jobs", {}).items():
+            blocks = len(job.dst_spec.block_ids)
+            self._loads.append(Load(job_id, job.req_id, job.src_spec, ready_s, ready_s, blocks))
+        for probe in getattr(meta, "probes", ()):
+            if not any(load.is_probe for load in self._loads):  # there is only one source
+                self._loads.append(Load(None, "", probe, ready_s, ready_s, len(probe.chunks)))
 
     def _end_step(self, step: Any, output: Any, end_s: float) -> None:
         self._time.advance_to(end_s)
         now_s = self._time.now_s
         self._link.run_until(self._loads, now_s)
-        if ended := [load for load in self._loads if load.end_s <= now_s]:
-            self._loads = [load for load in self._loads if load not in ended]
-            output.kv_connector_output = self._report_loads(ended)
+        output.kv_connector_output = self._report_loads(now_s)
         for name, sampled in zip(output.req_ids, output.sampled_token_ids, strict=True):
             if sampled and (arrival := self._waiting.pop(name, None)):
                 self.waits_s[arrival.user] = now_s - arrival.time_s
         self._scheduler.update_from_output(step, output)
 
-    def _report_loads(self, loads: Sequence[Load]) -> Any:
-        report = OffloadingWorkerMetadata({load.number: 1 for load in loads})
+    def _report_loads(self, now_s: float) -> Any:
+        samples = []
         if self._engine.workers:
-            samples = [
-                LoadSample(0, source, count, count * load.chunk_s)
-                for load in loads
-                if load.chunk_s
-                for source, count in Counter(load.job.src_spec.sources.values()).items()
-            ]
+            samples = [sample for load in self._loads for sample in load.take_samples(now_s)]
+        ended = [load for load in self._loads if load.end_s <= now_s and not load.is_probe]
+        self._loads = [load for load in self._loads if load.end_s > now_s]
+        if not (ended or samples):
+            return None
+        report = OffloadingWorkerMetadata({load.job_id: 1 for load in ended})
+        if self._engine.workers:
             report = recompute.WorkerReport(report, samples)
         return KVConnectorOutput(
-            finished_recving={load.job.req_id for load in loads},
-            failed_recving={load.job.req_id for load in loads if load.has_failed},
+            finished_recving={load.request for load in ended},
+            failed_recving={load.request for load in ended if load.has_failed},
             kv_connector_worker_meta=report,
         )
 
 
-def draw_arrivals(shapes: Sequence[tuple[int, int]], load: float, seed: int) -> list[Arrival]:
+def draw_arrivals(shapes: Sequence[Sequence[int]], load: float, seed: int) -> list[Arrival]:
     """Return Poisson arrivals, whose prefill without a cache takes the share `load` of the time."""
     rng = random.Random(seed)
-    rate = load / (mean(cached + new for cached, new in shapes) * PREFILL_CHUNK_S)
+    rate = load / (mean(cached + new for cached, new, *_ in shapes) * PREFILL_CHUNK_S)
     users = rng.sample(range(len(shapes)), len(shapes))
     times_s = accumulate(rng.expovariate(rate) for _ in users)
     return [Arrival(at_s, user, *shapes[user]) for at_s, user in zip(times_s, users, strict=True)]
 
 
 def list_warm_up(arrivals: Sequence[Arrival]) -> list[Arrival]:
-    """Return a few lone requests of each shape, which replace the rates of the previous run."""
+    """Return a few lone requests of each shape, from which an engine learns its rates."""
     counts = Counter[tuple[int, int]]()
     chosen = []
     for arrival in sorted(arrivals, key=lambda each: each.user):
@@ -290,8 +338,14 @@ def list_warm_up(arrivals: Sequence[Arrival]) -> list[Arrival]:
 class Engines:
     """An engine for each system, which starts at its first use."""
 
-    def __init__(self, stack: ExitStack, endpoint: str) -> None:
+    def __init__(
+        self, stack: ExitStack, endpoint: str, *, policy: str = "", writer: Engines | None = None
+    ) -> None:
+        """Stores take real time, which spoils an engine's rates. A `writer` makes them instead."""
         self._stack = stack
+        self._endpoint = endpoint
+        self._model = MODEL._replace(policy=policy) if policy else MODEL
+        self._writer = writer or self
         self._options: dict[str, dict[str, Any]] = {
             "none": {},
             "vllm": {"cpu_bytes_to_use": 256 << 20},
@@ -301,6 +355,9 @@ class Engines:
                 "tenant": TENANT,
                 "timeout": f"{REAL_TIMEOUT_S}s",
                 "keep": "0B",  # nothing is evicted
+                "transfer_process": False,  # the loads are simulated
+                # The engine of the tests has another default.
+                "recompute_slow_loads": Options(endpoint=endpoint).recompute_slow_loads,
             },
         }
         self._get_engine = cache(self._start_engine)
@@ -309,50 +366,90 @@ class Engines:
         self._time = VirtualTime()
 
     def _start_engine(self, system: str) -> ModellessEngine:
-        return self._stack.enter_context(start_modelless_engine(MODEL, **self._options[system]))
+        started = start_modelless_engine(self._model, **self._options[system])
+        return self._stack.enter_context(started)
 
     def _store_prefixes(self, system: str, arrivals: Sequence[Arrival]) -> None:
+        writer = self._writer
         for arrival in arrivals:
-            if self._stored_chunks[system, arrival.user] < arrival.cached_chunks:
-                self._stored_chunks[system, arrival.user] = arrival.cached_chunks
-                self._get_engine(system).serve_cold(arrival.prefix)
+            if writer._stored_chunks[system, arrival.user] < arrival.cached_chunks:
+                writer._stored_chunks[system, arrival.user] = arrival.cached_chunks
+                writer._get_engine(system).serve_cold(arrival.prefix)
 
     def _locate_once(self, locate: Any, owner: Any, parts: Any, **options: Any) -> Any:
+        found = self._writer._found
         groups = tuple(map(tuple, parts))
-        if groups not in self._found:
-            self._found[groups] = locate(owner, parts, **options)
-        return self._found[groups]
+        if groups not in found:
+            found[groups] = locate(owner, parts, **options)
+        return found[groups]
 
-    def measure(self, system: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Take the fields of a `vllm_queue.Trial`, and return those of its `Outcome`."""
-        trial = SimpleNamespace(**fields)
+    @contextmanager
+    def warm_up(self, system: str, arrivals: Sequence[Arrival]) -> Iterator[Callable[..., Run]]:
+        """Yield a function that makes a `Run` of a link and arrivals, whose prefixes are cached."""
         engine = self._get_engine(system)
-        arrivals = draw_arrivals(trial.shapes, trial.load, trial.seed)
         if system != "none":
             self._store_prefixes(system, arrivals)
         locate = partial(self._locate_once, chunks.Chunks.locate)
+        make_run = partial(Run, engine, self._time)
         with (
             self._time.install(engine),
             patch.object(chunks.Chunks, "locate", autospec=True, side_effect=locate),
         ):
-            warm_up = Run(engine, self._time, make_link(system), list_warm_up(arrivals))
-            warm_up.serve(admits_during_steps=False)
-            run = Run(engine, self._time, make_link(system, trial.fault), arrivals)
+            if engine.workers:  # the others measure no rates
+                make_run(make_link(system), list_warm_up(arrivals)).serve()
+            yield make_run
+
+    def measure(self, system: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Take the fields of a `vllm_trials.Trial`, and return those of its `Outcome`."""
+        trial = SimpleNamespace(**fields)
+        arrivals = draw_arrivals(trial.shapes, trial.load, trial.seed)
+        with self.warm_up(system, arrivals) as make_run:
+            run = make_run(make_link(system, trial.fault), arrivals)
             run.serve(admits_during_steps=trial.admits_during_steps)
         return {
             "waits_s": [run.waits_s[user] for user in range(len(arrivals))],
             "end_s": max(each.time_s + run.waits_s[each.user] for each in arrivals),
             # Each prompt has one token behind its chunks.
-            "computed_chunks": (run.computed_tokens - len(arrivals)) // CHUNK_TOKENS,
+            "computed_chunks": (run.computed_tokens.total() - len(arrivals)) // CHUNK_TOKENS,
+            "declined_chunks": run.declined_tokens // CHUNK_TOKENS,
         }
 
+    @contextmanager
+    def start_readers(self, policy: str = "") -> Iterator[Engines]:
+        """Yield new engines, which hit what these store."""
+        with ExitStack() as stack:
+            yield Engines(stack, self._endpoint, policy=policy, writer=self)
 
-@patch.object(chunks, "LOOKUP_MS", REAL_TIMEOUT_S * 1_000)
-@patch.object(lookups, "LOOKUP_WAIT_S", REAL_TIMEOUT_S)
+    def measure_anew(self, system: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Like `measure`, so that the result does not depend on earlier trials."""
+        has_priorities = any(priority for _, _, priority in fields["shapes"])
+        if system != "pinfold" and not has_priorities:
+            return self.measure(system, fields)  # those engines keep nothing but their chunks
+        with self.start_readers("priority" if has_priorities else "fcfs") as engines:
+            return engines.measure(system, fields)
+
+
+@contextmanager
+def start_engines() -> Iterator[Engines]:
+    """Yield engines on a new site. Its real timeouts outlast the stalls of a busy host."""
+    flags = (
+        "--dram=256MiB",
+        "--set=node.group=1MiB",
+        f"--set=directory.node_lease={REAL_TIMEOUT_S}s",
+    )
+    with (
+        patch.object(chunks, "LOOKUP_MS", REAL_TIMEOUT_S * 1_000),
+        patch.object(lookups, "LOOKUP_WAIT_S", REAL_TIMEOUT_S),
+        run_site(*flags) as site,
+        patch.dict(os.environ, PINFOLD_KEYS_FILE=str(site.key)),
+        ExitStack() as stack,
+    ):
+        yield Engines(stack, site.endpoint)
+
+
 def main() -> None:
-    with run_site("--dram=256MiB", "--set=node.group=1MiB") as site, ExitStack() as stack:
-        os.environ["PINFOLD_KEYS_FILE"] = str(site.key)
-        answer_requests(Engines(stack, site.endpoint).measure)
+    with start_engines() as engines:
+        answer_requests(engines.measure_anew)
 
 
 if __name__ == "__main__":

@@ -37,10 +37,12 @@ VLLM = [
     "test_vllm_reuse.py",
     "test_vllm_settings.py",
     "test_vllm_shards.py",
+    "test_vllm_sources.py",
     "test_vllm_tier.py",
     "test_vllm_transfer_process.py",
     "test_vllm_weights.py",
     "test_vllm_workers.py",
+    "test_vllm_workloads.py",
 ]
 VLLM_MODELS = [
     PATHS,

@@ -1,0 +1,72 @@
+"""Generated workloads on vLLM's real scheduler, in the virtual time of `vllm_queue`."""
+
+import random
+
+import pytest
+
+from tests.engines.helpers import SLOW, require_engine
+
+pytestmark = require_engine("vllm")
+RECOVERY_S = 10
+
+
+@pytest.fixture(scope="module")
+def engines():
+    from tests.engines import modelless  # noqa: F401  # it must import vLLM first
+
+    # isort: split
+    from benchmarks.vllm_queue_probe import start_engines
+
+    with start_engines() as engines:
+        yield engines
+
+
+def compare(engines, seed):
+    from benchmarks.vllm_seeds import compare_with_no_cache, draw_trial
+
+    return compare_with_no_cache(engines.measure_anew, draw_trial(seed))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(18, id="misses beside barely cached prompts"),
+        pytest.param(26, id="short misses under overload"),
+        pytest.param(117, id="slow link"),
+        pytest.param(15, id="hung node"),
+        pytest.param(91, id="hung node and priorities"),
+        *[pytest.param(seed, marks=SLOW) for seed in (34, 37, 47, 66, 99)],
+    ],
+)
+def test_workload_is_within_its_bounds(engines, seed):
+    assert compare(engines, seed).list_missed_bounds() == []
+
+
+@SLOW
+def test_highest_priority_waits_about_as_long_as_without_a_cache(engines):
+    comparison = compare(engines, 90)
+    delays_s = zip(comparison.trial.shapes, comparison.delays_s, strict=True)
+    assert max(delay_s for shape, delay_s in delays_s if shape.priority == 0) < 1
+
+
+@pytest.mark.parametrize("fault", ["hung node", "very slow link"])
+@pytest.mark.parametrize("interval_s", [0.5, 7, 60])
+def test_hits_return_within_ten_seconds_of_a_faults_end(engines, fault, interval_s):
+    from benchmarks import vllm_queue_probe as probe
+
+    rng = random.Random(f"{fault} {interval_s}")
+    sizes = [rng.choice([4, 9, 20, 45]) for _ in range(30)]
+    arrivals = [probe.Arrival(interval_s * user, user, size, 1) for user, size in enumerate(sizes)]
+    slow_link = probe.Link(100 * probe.LINK_CHUNK_S, probe.BATCH_CHUNKS)
+    faulty_link = probe.HungLink() if fault == "hung node" else slow_link
+
+    def list_recomputed(link, pause_s):
+        run = make_run(link, arrivals, pause_s)
+        run.serve()
+        computed = run.computed_tokens
+        return [each for each in arrivals if computed[each.user] > 2 * probe.CHUNK_TOKENS]
+
+    with engines.start_readers() as readers, readers.warm_up("pinfold", arrivals) as make_run:
+        assert arrivals[-1] in list_recomputed(faulty_link, pause_s=1)
+        recomputed = list_recomputed(probe.make_link("pinfold"), pause_s=interval_s)
+    assert [each for each in recomputed if each.time_s + interval_s >= RECOVERY_S] == []
