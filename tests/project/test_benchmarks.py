@@ -32,6 +32,7 @@ from benchmarks import (
     ssd_rate,
     usable_hits,
     vllm_queue,
+    vllm_seeds,
 )
 from benchmarks.measure import (
     MeasuredSystem,
@@ -232,6 +233,36 @@ def test_queue_benchmark_fails_above_each_bound(baseline, column) -> None:
     faster = {baseline: getattr(result, baseline) | {column: 0.9}}
     [failure] = vllm_queue.list_failures(case, result._replace(**faster))
     assert failure.startswith(column)
+
+
+def test_queue_seeds_keep_their_meaning() -> None:
+    trial = vllm_seeds.draw_trial(90)
+    shapes = {(0, 40, 0): 9, (0, 212, 0): 25, (3, 12, 2): 17, (8, 158, 2): 22, (63, 1, 2): 7}
+    assert (Counter(trial.shapes), trial.load, trial.fault) == (shapes, 1.58, "")
+
+
+def compare_queue_seed(seed, waits_s):
+    trial = vllm_seeds.draw_trial(seed)
+    return vllm_seeds.Comparison(trial, waits_s, uncached_waits_s=[10, 30])
+
+
+@pytest.mark.parametrize(
+    ("seed", "mean_max_s", "delay_max_s"), [(0, 20, 7.5), (1, 21, 11.5), (3, 24, 13.5)]
+)
+@pytest.mark.parametrize("excess_s", [-0.1, 0.1])
+def test_queue_seed_misses_each_bound(seed, mean_max_s, delay_max_s, excess_s) -> None:
+    slow = [mean_max_s + excess_s - 10, mean_max_s + excess_s + 10]
+    late = [10 + delay_max_s + excess_s, 0]
+    for waits_s in (slow, late):
+        assert len(compare_queue_seed(seed, waits_s).list_missed_bounds()) == (excess_s > 0)
+
+
+def test_queue_seeds_fail_without_a_gain_or_with_three_misses() -> None:
+    good = compare_queue_seed(0, [4, 12])
+    missed = compare_queue_seed(1, [99, 99])
+    assert vllm_seeds.list_failures([good, missed, missed]) == []
+    assert len(vllm_seeds.list_failures([good, missed, missed, missed])) == 3
+    assert len(vllm_seeds.list_failures([compare_queue_seed(0, [5, 12])])) == 1
 
 
 @pytest.mark.parametrize(
