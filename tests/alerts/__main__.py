@@ -1,4 +1,4 @@
-"""`python -m tests.alerts [TEXT...]`: each event looks as the monitoring guide's table says.
+"""`python -m tests.alerts [TEXT...]`: each event looks as the failure model's table says.
 
 `make alerts` injects each fault, or does each routine work, in a cluster under load. It runs the
 health checks and records the metrics. It stretches each recording to 20 minutes, and evaluates

@@ -1,4 +1,4 @@
-"""The faults and routine work, under their names in the monitoring guide's table."""
+"""The faults and routine work, under their names in the failure model's table."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Runs the health checks as an operator would, and reads the guide's table of their results."""
+"""Runs the health checks as an operator would, and reads the table of their results."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from pinfold.workloads.workers import run_module
 
-GUIDE = Path(__file__).parents[2] / "docs" / "operations" / "monitoring.md"
+PAGE = Path(__file__).parents[2] / "specs" / "failure_model.md"
 HOST_FINDINGS = ("shm", "clock", "python", "memory", "data path")
 """What `doctor` says about the host of the test, whatever the cluster's state."""
 
@@ -29,7 +29,7 @@ class Row(NamedTuple):
 
 
 def read_table() -> dict[str, Row]:
-    section = GUIDE.read_text().partition("## What each fault looks like")[2].partition("\n## ")[0]
+    section = PAGE.read_text().partition("## Symptoms of each fault")[2].partition("\n## ")[0]
     rows = {}
     for line in [line for line in section.splitlines() if line.startswith("| ")][1:]:
         event, status, doctor, unready, alerts = map(str.strip, line.strip("|").split("|"))

@@ -1,4 +1,4 @@
-"""The monitoring guide's table has a row for each event that `make alerts` causes."""
+"""The failure model's table has a row for each event that `make alerts` causes."""
 
 import inspect
 import re
