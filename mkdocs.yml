@@ -71,6 +71,7 @@ nav:
       - specs/embedding.md
       - specs/engines.md
       - specs/capacity.md
+      - specs/traces.md
       - specs/lifecycle.md
       - specs/invariants.md
       - specs/failure_model.md
