@@ -229,7 +229,8 @@ class QueuePlaces:
         if record.has_failed_load:
             # vLLM would recompute it ahead of every waiting request. One hold puts it among them.
             return True
-        is_short = record.uncached_tokens <= SHORT_STEP_SHARE * self._step_tokens
+        # No cache saves a prompt's last token, whose logits vLLM needs.
+        is_short = record.uncached_tokens - 1 <= SHORT_STEP_SHARE * self._step_tokens
         if self._turns.try_hold(record.position, is_short=is_short):
             return True
         if not record.is_hit:

@@ -10,7 +10,8 @@ from pinfold.engines.queueing import LookupWaits, QueuePlaces
 HIT_TOKENS = 4_000
 LONG_TOKENS = 32_000
 STEP_TOKENS = 8_192
-SHORT_TOKENS = STEP_TOKENS // 4
+SHORT_TOKENS = STEP_TOKENS // 4 + 1
+"""The prompt's last token does not count."""
 
 
 @pytest.fixture

@@ -88,6 +88,13 @@ def test_long_prefill_waits_for_the_hit_ahead_of_it(start, model):
     assert queue.manager.places._requests == {}
 
 
+def test_prefill_as_long_as_the_hit_waits_for_it(start):
+    queue = start()
+    queue.add(HIT)
+    queue.add([4] * len(HIT))
+    assert queue.run() == []
+
+
 def test_hit_keeps_its_place_after_losing_its_held_prefix(start):
     queue = start()
     prompt = [7] * 64
@@ -110,7 +117,7 @@ def test_decoding_and_short_prefills_go_on(start):
     queue.add([7] * 9)  # over a quarter of a step
     short = queue.add([5] * 7)
     other_short = queue.add([8] * 8)
-    queue.add([6] * 2)  # all three together would cost the hit more than it saves
+    queue.add([6])  # all three together would cost the hit more than it saves
     assert queue.run() == [decoding, short, other_short]
     assert queue.scheduled.count(decoding) == STEPS
 
