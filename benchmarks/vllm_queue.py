@@ -79,6 +79,13 @@ CASES = (
     Case("Half hits", 0.85, uncached_max=1.07, fault="hung node"),
     Case("Long hits", 2, uncached_max=1.05, fault="hung node"),
 )
+PUBLISHED = (
+    "Half hits, 85%",
+    "Long hits, 400%",
+    "Long hits, 200%, slow link",
+    "Half hits, 85%, hung node",
+)
+"""The cases that the performance page shows."""
 
 
 class Result(NamedTuple):
@@ -172,7 +179,7 @@ def run(_size: RunSize) -> SectionResult:
             "no cache / vLLM's offloading / pinfold",
             ("Mix, load", *COLUMNS),
             [],
-            is_published=admission == "between steps",
+            is_published=False,
         )
         ratios = Table(f"Relative to {VERSION}", (*times.head, END), [], is_published=False)
         for case, result in results.items():
@@ -183,6 +190,9 @@ def run(_size: RunSize) -> SectionResult:
             failures = list_failures(case, result)
             section.failures += [f"{case.name}, {admission}: {each}" for each in failures]
         section.tables += [times, ratios]
+    full = section.tables[0]
+    published = [row for case, row in zip(CASES, full.rows, strict=True) if case.name in PUBLISHED]
+    section.tables.append(Table(full.title, full.head, published))
     section.tables.append(vllm_seeds.make_table(fitted, others))
     section.failures += vllm_seeds.list_failures(fitted)
     return section

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from benchmarks.bounds import check_ceiling
 from benchmarks.engine_probes import Probe, start_probe
-from benchmarks.measure import Table, format_figure, log_progress
+from benchmarks.measure import Table, log_progress
 from benchmarks.vllm_trials import BATCH, SHAPE_TOKENS, Shape, Trial, describe_load
 
 FITTED_SEEDS = range(120)
@@ -149,19 +149,20 @@ def list_failures(fitted: Sequence[Comparison]) -> list[str]:
 
 
 def _format_spread(values: Sequence[float]) -> str:
-    return f"{format_figure(median(values))} / {format_figure(max(values))}"
+    return f"{median(values):.2f} / {max(values):.2f}"
 
 
 def make_table(*seed_ranges: Sequence[Comparison]) -> Table:
     head = (
         "Seeds",
         "Condition",
-        "Mean / no cache",
+        "Mean ratio",
+        "Its geometric mean",
         "Worst delay, s",
-        "Worst delay / longest wait",
+        "Relative delay",
         "Beyond a bound",
     )
-    table = Table("Generated workloads: the median / the worst seed", head, [])
+    table = Table("Generated workloads against no cache: the median / the worst seed", head, [])
     for comparisons in seed_ranges:
         for fault in dict.fromkeys(each.trial.fault for each in comparisons):
             selected = [each for each in comparisons if each.trial.fault == fault]
@@ -170,6 +171,7 @@ def make_table(*seed_ranges: Sequence[Comparison]) -> Table:
                 f"{comparisons[0].trial.seed} to {comparisons[-1].trial.seed}",
                 fault or "healthy",
                 _format_spread([each.mean_ratio for each in selected]),
+                f"{geometric_mean(each.mean_ratio for each in selected):.2f}",
                 _format_spread([max(0.0, each.worst_delay_s) for each in selected]),
                 _format_spread([max(0.0, each.delay_ratio) for each in selected]),
                 f"{len(missed)} of {len(selected)}",
