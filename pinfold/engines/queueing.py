@@ -69,7 +69,7 @@ class _Position(NamedTuple):
 class _Request:
     position: _Position
     queued_tokens: int
-    """Those of its prompt, or 0 once it has started."""
+    """Those of its prompt, or 0 once it runs."""
     first_hold: float = inf
     """Its position among the arrivals. Later hits of a higher priority could starve the request."""
     uncached_tokens: int = 0
@@ -173,14 +173,17 @@ class QueuePlaces:
         self._loads.pop(request, None)
 
     def _leave_queue(self, record: _Request) -> None:
-        self._turns.remove(record.position)
+        self._end_turn(record)
         self._queued_tokens -= record.queued_tokens
         record.queued_tokens = 0
+
+    def _end_turn(self, record: _Request) -> None:
+        self._turns.remove(record.position)
         record.uncached_tokens = 0
         record.is_held = False
 
     def count_other_queued_tokens(self, request: str) -> int:
-        """Return the length of the other prompts that have started neither load nor prefill."""
+        """Return the length of the other prompts that are waiting or loading."""
         return self._queued_tokens - self._requests[request].queued_tokens
 
     def make_allowance(self, wait_s: float) -> Allowance:
@@ -192,7 +195,7 @@ class QueuePlaces:
         """Keep a hit's place, unless these estimates show that it is not worth waiting for."""
         record = self._requests[request]
         self._loads[request] = _Load(record.uncached_tokens, self.make_allowance(WAIT_MAX_S))
-        self._leave_queue(record)
+        self._end_turn(record)
         wait_s = min(max(SHORT_LOAD_S, WAIT_SHARE * prefill_s), WAIT_MAX_S)
         is_paused = self._has_last_load_failed or now_s < self._paused_until_s
         if load_s <= wait_s and not is_paused:

@@ -231,12 +231,12 @@ def test_random_queue_keeps_its_order_and_empties(places, seed):
     assert places.count_other_queued_tokens("new") == 0
 
 
-def test_queue_counts_the_prompts_that_have_not_started(places):
+def test_queue_counts_the_prompts_that_do_not_run(places):
     start_hit(places, "loading")
     for name, tokens in (("running", 1), ("queued", 20), ("asking", 300)):
         places.add_request(name, 0, tokens)
     places.start_prefill("running")
-    assert places.count_other_queued_tokens("asking") == 20
+    assert places.count_other_queued_tokens("asking") == HIT_TOKENS + 20
 
 
 def test_waits_for_lookups_share_5_ms_per_step():

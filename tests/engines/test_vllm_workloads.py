@@ -42,6 +42,13 @@ def test_workload_is_within_its_bounds(engines, seed):
     assert compare(engines, seed).list_missed_bounds() == []
 
 
+def test_batch_on_a_healthy_link_loads_every_hit(engines):
+    from benchmarks.vllm_trials import BATCH, Shape, Trial
+
+    trial = Trial([Shape(30, 1)] * 60, BATCH, "", admits_during_steps=False, seed=0)
+    assert trial.run(engines.measure_anew, "pinfold").declined_chunks == 0
+
+
 @SLOW
 def test_highest_priority_waits_about_as_long_as_without_a_cache(engines):
     comparison = compare(engines, 90)
