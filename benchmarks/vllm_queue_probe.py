@@ -55,6 +55,8 @@ DECODED_TOKENS_MAX = 4_000
 PAUSE_S = 1_000
 """The time between two runs, in which the connector's timers expire."""
 REAL_TIMEOUT_S = 120
+CELL_WAIT_MS = 2_000
+"""The most that the setting allows."""
 FIRST_CACHED_CONTENT = 2
 FIRST_NEW_CONTENT = 2_000
 
@@ -440,6 +442,7 @@ def start_engines() -> Iterator[Engines]:
     with (
         patch.object(chunks, "LOOKUP_MS", REAL_TIMEOUT_S * 1_000),
         patch.object(lookups, "LOOKUP_WAIT_S", REAL_TIMEOUT_S),
+        patch.object(chunks, "connect", partial(chunks.connect, cell_wait_ms=CELL_WAIT_MS)),
         run_site(*flags) as site,
         patch.dict(os.environ, PINFOLD_KEYS_FILE=str(site.key)),
         ExitStack() as stack,
