@@ -179,7 +179,9 @@ def test_failed_load_is_recomputed_behind_an_urgent_miss(start):
     queue.wait_for_loads()
     assert queue.run(1) == []  # which reports the failure
     urgent = queue.add(LONG)
+    request = queue.engine.scheduler.requests[hit]
     assert queue.finish() == [urgent, hit]
+    assert getattr(request, "has_failed_kv_load", True), "vLLM 0.36 must not load it again"
 
 
 def test_preempted_request_is_not_held(start):

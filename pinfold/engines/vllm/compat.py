@@ -197,6 +197,12 @@ def report_allocated_blocks(scheduler: Any, block_ids: Iterable[int]) -> None:
         getattr(scheduler, WRITTEN_BLOCKS).update(filter(None, block_ids))
 
 
+def allow_deferral_after_failed_load(request: Any, *, is_deferred: bool) -> None:
+    """Since 0.36, a failed load makes vLLM ignore the connectors' answers, and so a deferral."""
+    if hasattr(request, "has_failed_kv_load"):
+        request.has_failed_kv_load = not is_deferred
+
+
 @contextmanager
 def allow_repeated_reset(scheduler: Any) -> Iterator[None]:
     """Hide the jobs that the last reset left to flush: 0.32 asserts that a step has run since."""

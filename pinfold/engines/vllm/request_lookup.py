@@ -44,7 +44,7 @@ class RequestLookup:
         """Whether `current` has replaced an earlier lookup."""
         self._is_counted = False
         self._is_released = False
-        self._has_failed_load = False
+        self.has_failed_load = False
         self._failed_chunks: set[bytes] = set()
 
     def _list_sequences(self) -> list[ChunkSequence]:
@@ -126,7 +126,7 @@ class RequestLookup:
         """Get ready for vLLM's questions about the chunks behind its own cached prefix."""
         self._local_tokens = local_tokens
         self._is_awaited = False
-        if not self._has_failed_load and self._is_outdated():
+        if not self.has_failed_load and self._is_outdated():
             self.start()
         self._is_queued = False
         if self.current is not None:
@@ -164,7 +164,7 @@ class RequestLookup:
         """Return whether the chunk that ends at the token `end` can be loaded."""
         lookup = self.current
         # vLLM would repeat a failed load forever.
-        if lookup is None or self._has_failed_load or chunk in self._failed_chunks:
+        if lookup is None or self.has_failed_load or chunk in self._failed_chunks:
             return LookupResult.MISS
         if lookup.is_pending():
             self._is_awaited = True
@@ -189,7 +189,7 @@ class RequestLookup:
 
     def record_failed_load(self) -> None:
         """Make all chunks miss, because the workers do not report which ones failed."""
-        self._has_failed_load = True
+        self.has_failed_load = True
         self.record_failed_chunks(())
 
     def record_failed_chunks(self, chunks: Iterable[bytes]) -> None:
