@@ -167,8 +167,7 @@ class Engine:
             self._answers, next(TOKENS), self._template, sequences, len(chain), is_first=True
         )
         lookup.local_tokens = held
-        if hasattr(lookup, "omit_held_prefix"):  # release 0.8 lacks it
-            lookup.omit_held_prefix(held)
+        lookup.omit_held_prefix(held)
         lookup.run()
         assert lookup.is_confirmed
         lookup.release_pins()

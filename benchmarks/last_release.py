@@ -20,10 +20,7 @@ VERSION = next(iter(COMMITS))
 _PREAMBLE = """
 import json, os, sys
 import pinfold
-from benchmarks.clusters import RemoteClientWire
 
-# Release 0.8 lacks this override, and its reconnections would make it a slower baseline.
-RemoteClientWire._list_better_sockets = lambda *_: []
 assert pinfold.__file__.startswith(os.getcwd()), pinfold.__file__
 request = json.loads(sys.argv[1])
 """
