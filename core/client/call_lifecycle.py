@@ -54,7 +54,7 @@ def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
     record.tokens = record.parts = ()
     record.sought = record.promise = ""
     record.writing = record.copy = record.hold = None
-    record.queued = False
+    record.queued = record.is_skipped = False
     record.sequence = 0
     record.sleep_until = 0
     return record
@@ -205,22 +205,38 @@ def long_poll_for_copy_condition(
 
 
 def try_take_send_turn(
-    ctx: StepContext, record: CallRecord, node: Peer, lane: LaneId | None
+    ctx: StepContext, record: CallRecord, node: Peer, lane: LaneId | None, part_blocks: int
 ) -> bool:
-    """Return whether a transfer may send its next request now. If not, queue it.
+    """Return whether a transfer may send its next request now. If not, queue or skip it.
 
-    The call keeps its place in the lane until `leave_lane`.
+    The call keeps its place in the lane until `leave_lane`. Its blocks are useful only in whole
+    parts of `part_blocks`.
     """
+    if record.is_skipped:
+        return False
     if lane:
         if not record.lane:
             lanes.open_lane(ctx.state, ctx.config, lane, ctx.now)
             lanes.enqueue_call(ctx.state, lane, record)
         if lanes.find_next_sender(ctx.state, lane) is not record:
             return False
+        if lanes.is_too_late(ctx.state, ctx.state.lanes[lane], record, part_blocks, ctx.now):
+            _skip_transfer(ctx, record, ctx.state.lanes[lane].queue)
+            return False
     has_space = rpc.has_send_window_space(ctx, node)
     if not has_space:
         wait_for_send_window(ctx, record, node)
     return has_space
+
+
+def _skip_transfer(ctx: StepContext, record: CallRecord, queue: list[CallId]) -> None:
+    """Skip the first call of a lane, and the rest of its chain, which is useless without it."""
+    while True:
+        leave_lane(ctx, record)
+        record.is_skipped = True
+        if not (queue and lanes.is_continuation(ctx.state.calls[queue[0]], record)):
+            return
+        record = ctx.state.calls[queue[0]]
 
 
 def leave_lane(ctx: StepContext, record: CallRecord) -> None:

@@ -238,8 +238,9 @@ def send_read_requests(ctx: StepContext, record: CallRecord) -> None:
     lane = rpc.choose_lane(ctx, route, is_write=False)
     # A run must be able to fill its lane, or the next run would advance beside it.
     window = config.read_window * (len(record.positions) if lane and is_run_read(record) else 1)
+    chunk_blocks = len(blocks) // max(1, len(record.positions))
     while record.cursor < len(blocks) and (is_streamed or len(record.tokens) < window):
-        if not (is_streamed or try_take_send_turn(ctx, record, route.address, lane)):
+        if not (is_streamed or try_take_send_turn(ctx, record, route.address, lane, chunk_blocks)):
             return
         chunk = blocks[record.cursor : record.cursor + blocks_per_request]
         ctx.update_call(record, cursor=record.cursor + len(chunk))

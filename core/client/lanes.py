@@ -4,6 +4,9 @@ A *lane* is one direction of the link to a node. Its transfers send in the order
 because a run is useless until it is complete and so are the runs before it. Its window follows the
 response times, so that requests wait here, and not in the network, where they would time out and
 be sent again.
+
+Under overload, the oldest call would always get its turn just before its deadline, and waste it. So
+a lane measures its rate, and skips the transfers that would not finish in time.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 from bisect import insort
 from typing import Final
 
+from pinfold.core.client.calls import PutGroup
 from pinfold.core.client.state import CallRecord, ClientConfig, ClientState, Exchange, Lane, LaneId
 
 INITIAL_WINDOW_BYTES: Final = 16 << 20
@@ -46,10 +50,57 @@ def find_next_sender(state: ClientState, lane_id: LaneId) -> CallRecord | None:
     return state.calls[lane.queue[0]] if has_space else None
 
 
+def is_too_late(
+    state: ClientState, lane: Lane, record: CallRecord, part_blocks: int, now: int
+) -> bool:
+    """Whether the first call of a lane should be skipped.
+
+    The call's blocks are useful only in whole parts of `part_blocks`.
+    """
+    assert record.route is not None
+    if not lane.rate:
+        return False
+    sent_blocks = record.cursor % part_blocks
+    part_bytes = (part_blocks - sent_blocks) * record.route.size_bytes // record.route.blocks
+    needed_ms = (lane.flight_bytes + part_bytes) // lane.rate
+    spare_ms = record.deadline - now - needed_ms
+    newest = state.calls[lane.queue[-1]]
+    if newest.deadline <= record.deadline:
+        # No other call would gain its time, so only an unstarted part is skipped. An idle lane
+        # always sends, and so finds out that its link has recovered.
+        return spare_ms < 0 and not sent_blocks and lane.requests > 0
+    backlog_bytes = lane.flight_bytes + len(lane.queue) * record.route.size_bytes
+    is_overloaded = now + backlog_bytes // lane.rate >= newest.deadline
+    if sent_blocks or not is_overloaded:
+        return spare_ms < 0
+    # Some call will fail anyway, and the rate varies. So a close call yields to the newest one, if
+    # that has more than twice its time to spare.
+    return spare_ms < min(needed_ms, newest.deadline - record.deadline)
+
+
+def is_continuation(record: CallRecord, previous: CallRecord) -> bool:
+    """Whether a transfer has the chunks that follow those of another in a chain."""
+    if isinstance(record.op, PutGroup) and isinstance(previous.op, PutGroup):
+        return record.op.spec.parent == previous.op.spec.chunks[-1]
+    return record.origin == previous.origin
+
+
 def add_request(lane: Lane, exchange: Exchange) -> None:
     lane.requests += 1
     lane.flight_bytes += exchange.size
     exchange.lane_bytes = lane.flight_bytes
+    exchange.lane_rate = lane.last_rate
+
+
+def measure_rate(lane: Lane, config: ClientConfig, exchange: Exchange, now: int) -> None:
+    """Update a lane's rate from the response to a request."""
+    # With little in flight, a response time shows the latency, and not the rate.
+    was_full = 2 * exchange.lane_bytes >= min(lane.window_bytes, config.flight_bytes_max)
+    rate = max(1, exchange.lane_bytes // max(1, now - exchange.started))
+    lane.last_rate = rate if was_full else 0
+    # One stall or lost message delays only the requests that are in flight. So a low rate counts
+    # only if it was also seen before this request was sent.
+    lane.rate = max(rate, exchange.lane_rate) if was_full and exchange.lane_rate else 0
 
 
 def remove_request(

@@ -396,6 +396,8 @@ def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
     ):
         rpc.schedule_request_resend(ctx, exchange, event.refusal)
         return
+    if exchange.lane and not isinstance(event, requests.NodeRefused):
+        lanes.measure_rate(ctx.state.lanes[exchange.lane], ctx.config, exchange, ctx.now)
     rpc.drop_pending_request(ctx, exchange)
     if exchange.owner != BACKGROUND:
         was_resent = exchange.timer.attempts > 1

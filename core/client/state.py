@@ -242,6 +242,10 @@ class Lane(UpdatedInPlace):
     flight_bytes: int = 0
     queue: list[CallId] = field(factory=list)
     """The calls that have requests to send, by `CallRecord.rank`."""
+    last_rate: int = 0
+    """The bytes per ms that the last response has shown, or 0 if the lane was far from full."""
+    rate: int = 0
+    """The bytes per ms that calls can expect, or 0 if no limit is known."""
 
 
 @define
@@ -270,6 +274,8 @@ class Exchange(UpdatedInPlace):
     """The lane whose window this request counts toward, or None."""
     lane_bytes: int = 0
     """The payload in flight on that lane once this request was sent."""
+    lane_rate: int = 0
+    """That lane's `last_rate` at the same time."""
 
 
 class SessionPhase(IntEnum):
@@ -340,7 +346,7 @@ class CallRecord(UpdatedInPlace):
 
     It waits for a command's response (`queued` or `sequence`), for other requests (`tokens`), for a
     route lookup (`sought`), for the time `sleep_until`, or for space in a node's flow control
-    window (`stalled`) or in a `lane`.
+    window (`stalled`) or in a `lane`. A call that its lane has skipped waits for its deadline.
     """
 
     call: CallId
@@ -409,6 +415,8 @@ class CallRecord(UpdatedInPlace):
     """Sorts calls in the order in which they were made, and so a chain's chunks from its start."""
     lane: LaneId | None = None
     """The lane in whose queue the call waits, or None."""
+    is_skipped: bool = False
+    """Whether the transfer sends no further request, because it would not finish in time."""
 
     @property
     def origin(self) -> CallId:
@@ -568,6 +576,7 @@ def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, .
             or record.sought
             or record.stalled
             or record.lane
+            or record.is_skipped
             or record.sleep_until
             or call in loads
             or (record.carrier in state.calls and call in state.calls[record.carrier].riders)

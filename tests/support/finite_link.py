@@ -66,16 +66,16 @@ class Network:
         """Return the pages that a link can carry in this time."""
         return ms * self.rate / self.page_bytes
 
-    def make_puts(self, prompt, *, run=RUN, node="n1"):
-        keys = chain_keys(range(PAGES), ("model", str(prompt)), Layout(), 1, chunk_tokens=1)
+    def make_puts(self, prompt, *, run=RUN, node="n1", pages=PAGES):
+        keys = chain_keys(range(pages), ("model", str(prompt)), Layout(), 1, chunk_tokens=1)
         groups = list(map(group_id, keys))
         return [
             PutGroup(Spec(group, key, (self.page_bytes,), parent=parent), (1,), node=node, run=run)
             for key, group, parent in zip(keys, groups, [None, *groups], strict=False)
         ]
 
-    def make_load(self, prompt):
-        return [GetChunks(tuple(put.spec.group for put in self.make_puts(prompt)))]
+    def make_load(self, prompt, pages=PAGES):
+        return [GetChunks(tuple(put.spec.group for put in self.make_puts(prompt, pages=pages)))]
 
     def start(self, client, ops, timeout_ms=TIMEOUT_MS):
         if client not in self.machines:

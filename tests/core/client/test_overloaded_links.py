@@ -4,12 +4,18 @@ from itertools import count
 
 import pytest
 
+from pinfold.core.client import lanes
 from pinfold.core.client.state import audit_client_state
 from pinfold.core.requests import Blocks, Write
-from tests.support.finite_link import GBIT, PAGES, RUN, Network, measure_usable_share
+from tests.support.finite_link import GBIT, PAGES, RUN, TIMEOUT_MS, Network, measure_usable_share
+from tests.support.link_workloads import draw_workload, run_workload
 
 BOTH_LINKS = pytest.mark.parametrize("is_fair", [True, False], ids=["fair", "single queue"])
 BOTH_WAYS = pytest.mark.parametrize("is_load", [False, True], ids=["store", "load"])
+
+
+def list_seeds(quick):
+    return [pytest.param(n, marks=[] if n == quick else pytest.mark.nightly) for n in range(60)]
 
 
 def run_timed(network, ops):
@@ -45,6 +51,94 @@ def test_lasting_overload_makes_half_of_the_link_usable(is_fair, is_load, client
         network, load=3, clients=clients, lasting_ms=8_000, is_load=is_load, seed=seed
     )
     assert 0.5 <= share <= 1
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("seed", list_seeds(quick=7))
+def test_drawn_overload_makes_half_of_the_link_usable(is_load, seed):
+    outcome = run_workload(draw_workload(seed, is_load=is_load, loads=[1.5, 3]))
+    assert outcome.share >= (0.9 if seed == 7 else 0.5)
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("seed", list_seeds(quick=13))
+def test_skipping_costs_little_below_capacity(is_load, seed, monkeypatch):
+    workload = draw_workload(seed, is_load=is_load, loads=[0.6, 0.8, 0.95])
+    outcome = run_workload(workload)
+    monkeypatch.setattr(lanes, "is_too_late", lambda *_: False)
+    assert run_workload(workload).usable - outcome.usable <= 0.03 * outcome.offered
+
+
+def offer_prompts(network, is_load, *, pages, gap_ms, prompts):
+    """Start prompts at regular intervals, and return their calls."""
+    started = []
+    for _ in range(prompts):
+        name = f"at {network.now}"
+        ops = network.make_load(0, pages) if is_load else network.make_puts(name, pages=pages)
+        started.append(network.start("c", ops))
+        network.advance(gap_ms)
+        client = network.machines["c"]
+        assert audit_client_state(client.state, client.config) == ()
+    return started
+
+
+def test_late_run_is_not_started_and_neither_is_its_shorter_successor():
+    network = Network(rate=GBIT)
+    assert 3 * RUN + 4 < network.count_capacity(1_800) < 4 * RUN
+    began = network.now
+    calls = network.start("c", network.make_puts(0, pages=4 * RUN + 4), 1_800)
+    assert network.finish(calls) == network.sent_pages == 3 * RUN
+    assert network.now - began >= 1_800 - 1  # CALL-4
+
+
+def test_late_chunks_are_not_requested():
+    network = Network(rate=GBIT)
+    prepare(network, is_load=True)
+    pages = network.finish(network.start("c", network.make_load(0), 1_500))
+    assert network.count_capacity(1_500) - 2 <= pages >= network.sent_pages - 1
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("slowdown", [5, 50])
+def test_client_finds_out_that_its_link_has_recovered(is_load, slowdown):
+    network = Network(rate=GBIT)
+    prepare(network, is_load)
+    network.rate = GBIT / slowdown
+    slow = offer_prompts(network, is_load, pages=8, gap_ms=200, prompts=25)
+    network.rate = GBIT
+    after = offer_prompts(network, is_load, pages=8, gap_ms=200, prompts=25)
+    assert sum(map(network.finish, slow)) < 8 * 25 * 0.7
+    # The slow link's last message, and a circuit breaker that it has opened, take their time.
+    assert [network.finish(calls) for calls in after[TIMEOUT_MS // 200 :]] == [8] * 15
+
+
+def test_idle_lane_does_not_trust_its_low_rate():
+    network = Network(rate=GBIT / 10)
+    assert run_timed(network, network.make_puts(0, pages=RUN))[0] == RUN
+    network.rate = GBIT
+    assert network.finish(network.start("c", network.make_puts(1, pages=RUN))) == RUN
+
+
+@BOTH_WAYS
+def test_one_stall_skips_nothing(is_load):
+    network = Network(rate=5 * GBIT)
+    prepare(network, is_load)
+    network.rate = network.page_bytes / 900  # for the first page
+    started = offer_prompts(network, is_load, pages=RUN, gap_ms=20, prompts=1)
+    network.rate = 5 * GBIT
+    for number in range(1, 4):
+        ops = network.make_load(0, RUN) if is_load else network.make_puts(number, pages=RUN)
+        started.append(network.start("c", ops))
+        network.advance(10)
+    assert list(map(network.finish, started)) == [RUN] * 4
+
+
+def test_latency_of_small_stores_is_not_taken_for_a_low_rate():
+    network = Network(latency_ms=40, page_bytes=256 << 10)
+    started = offer_prompts(network, False, pages=1, gap_ms=60, prompts=20)
+    network.page_bytes = 2 << 20
+    started.append(network.start("c", network.make_puts(0, pages=RUN)))
+    assert list(map(network.finish, started)) == [1] * 20 + [RUN]
 
 
 @pytest.mark.parametrize("run", [1, RUN])
