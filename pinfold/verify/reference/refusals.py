@@ -104,7 +104,7 @@ def refuse_evict(call: Call, evict: commands.Evict, group: Described) -> Causes:
     """USE-1, HOLD-1: an eviction that does not wait takes no held or unfinished group."""
     if not call.view.is_live(group.spec.group):
         yield must("AlreadyEvicting")
-    if group.state is not WRITING:
+    if evict.wait or group.state is not WRITING:
         yield from refuse_stale_epoch(call, group)
     if evict.for_rewrite:
         yield from _refuse_lossy_rewrite(call, group)

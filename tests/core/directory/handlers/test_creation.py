@@ -171,6 +171,13 @@ def test_write_deadline_is_capped_at_write_ms(world: DirectoryHarness) -> None:
     assert world.get_copy(created.copy).due == world.state.meta.clock_ms + world.config.write_ms
 
 
+def test_stale_eviction_does_not_wait_for_a_newer_write(world: DirectoryHarness) -> None:
+    epoch = world.create("A").epoch
+    world.expect_refusal(commands.Evict(group_id_of("A"), epoch - 1, wait=True), "StaleEpoch")
+    assert not world.get_group("A").leaving
+    assert world.execute(commands.Evict(group_id_of("A"), epoch, wait=True)).waiting
+
+
 @pytest.mark.parametrize("unpinned", ["before the seal", "after it"])
 def test_deferred_eviction_waits_for_write_to_end(world: DirectoryHarness, unpinned: str) -> None:
     created = world.create("A")
