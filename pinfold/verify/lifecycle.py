@@ -73,7 +73,7 @@ EVENT_DESCRIPTIONS: Final[dict[On, str]] = {
     On.DELETE: "the record of a group without copies is deleted",
     On.FOUND: "after a restore, a node or shared store reports a complete, unrecorded copy",
     On.PROMISE: "a put's number of copies is recorded",
-    On.TAKE_OVER: "a replica swaps roles with an absent or draining owner",
+    On.TAKE_OVER: "a replica swaps roles with the owner, for a repair or a move of promised copies",
 }
 
 EFFECT_DESCRIPTIONS: Final[dict[str, str]] = {

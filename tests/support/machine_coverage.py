@@ -100,7 +100,7 @@ UNREACHABLE: Final[dict[str, str]] = {
     "MIGRATING_*/*/INCOMING: is_target": (
         "`find_transition` treats any other INCOMING copy as a replica"
     ),
-    "*/TAKE_OVER/*: copy_is_readable": "a repair hands a group over only to a readable replica",
+    "*/TAKE_OVER/*: copy_is_readable": "repairs and moves hand over only to a readable replica",
     "*/ADOPT: can_take_over": "`begin_move` checks this before it chooses ADOPT instead of MOVE",
     "REMOTE/*: authority_present": (
         "the authoritative copy is in a shared store, which is never absent"

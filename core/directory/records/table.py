@@ -234,7 +234,7 @@ NODE_OWNER_RULES: Final = {OWNER_ABSENT: SAME_STATE, OWNER_RETURNED: SAME_STATE}
 """The rules that apply only while a node has the authoritative copy. They do not apply to shared
 stores, which have no lease that could expire.
 """
-STABLE_RULES: Final = {ADOPT: STABLE_STATES, FOUND_NEWER: STABLE_STATES}
+STABLE_RULES: Final = dict.fromkeys((TAKE_OVER, ADOPT, FOUND_NEWER), STABLE_STATES)
 """The rules of the readable states without a move in progress."""
 MOVING_RULES: Final = {
     PIN_MOVING: SAME_STATE,
@@ -254,7 +254,6 @@ STATE_RULES: Final[dict[State, dict[Rule, NextStates]]] = {
         RECREATE: (WRITING,),
         PIN: SAME_STATE,
         MOVE_OUT: (MIGRATING_OUT,),
-        TAKE_OVER: STABLE_STATES,
         **STABLE_RULES,
         OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES),
         **NODE_OWNER_RULES,

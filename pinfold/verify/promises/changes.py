@@ -175,7 +175,7 @@ def check_absent_copy_gets_its_time(step: Step) -> None:
 
 @on_change()
 def check_former_owner_retires(step: Step) -> None:
-    """MOVE-2: an owner that is replaced retires, unless it is lost or a repair demotes it."""
+    """MOVE-2: an owner that is replaced retires, unless it is lost or promised copies need it."""
     for old, new in step.updates:
         owner = find_owner(old.copies)
         successor = find_owner(new.copies)
@@ -185,9 +185,22 @@ def check_former_owner_retires(step: Step) -> None:
         is_move = _commits_move(step, old, new)
         if source is None:
             require(not is_move, "MOVE-2", "a move forgets its source {}", owner.id)
+        elif is_move and _is_source_promised(step, old, owner, successor):
+            require(source.role is REPLICA, "REPL-1", "a move gives up the promised {}", owner.id)
         elif source.role is not RETIRING:
             is_repair = not is_move and old.group.wanted_copies > 1 and source.role is REPLICA
             require(is_repair, "MOVE-2", "the former owner is {}, not RETIRING", source.role.name)
+
+
+def _is_source_promised(step: Step, old: GroupRecord, source: Copy, target: Copy) -> bool:
+    """Whether a move goes to a replica, and the promise needs its undrained source too."""
+    others = [copy for copy in old.copies if is_readable(copy) and copy.id != source.id]
+    return (
+        target.id in [copy.id for copy in others]
+        and len(others) < old.group.wanted_copies
+        and not any(copy.store for copy in others)
+        and (source.store or not step.before.nodes[source.node].draining)
+    )
 
 
 @on_change()

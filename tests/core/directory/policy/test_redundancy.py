@@ -378,6 +378,34 @@ class Cluster(DirectoryHarness):
         return count
 
 
+@pytest.mark.parametrize(
+    ("case", "role"),
+    [
+        ("promised", REPLICA),
+        ("in a store", REPLICA),
+        ("not promised", RETIRING),
+        ("spare copy", RETIRING),
+        ("draining", RETIRING),
+    ],
+)
+def test_move_onto_a_replica_keeps_the_source_only_for_a_promise(case, role):
+    world = Cluster(N1, N2, N3, stores=50)
+    source = world.put("A", N1)
+    target = world.add_replica("A", N2)
+    if case != "not promised":
+        assert world.execute(Replicate(group_id_of("A"), ANY, copies=2)).enough
+    if case == "in a store":
+        source = world.move_and_commit("A", STORE)
+    elif case == "spare copy":
+        world.add_replica("A", N3)
+    elif case == "draining":
+        world.execute(commands.Drain(N1))
+    epoch = world.get_group("A").epoch
+    world.expect_refusal(commands.Move(group_id_of("A"), N2, False, epoch - 1), "StaleEpoch")
+    assert world.execute(commands.Move(group_id_of("A"), N2, False, epoch)).epoch > epoch
+    assert (world.role_of(source), world.role_of(target)) == (role, AUTHORITATIVE)
+
+
 @pytest.mark.parametrize("lost", [N1, N2], ids=["owner", "replica"])
 def test_lost_copy_is_repaired(lost):
     world = Cluster(N1, N2)

@@ -170,10 +170,9 @@ class TransitionSetup:
             commands.Replicate(group_id_of("A"), NodeName(""), copies=2)
         ).enough
 
-    def drain_owner_of_two_copies(self, transition: Transition) -> None:
+    def move_onto_promised_replica(self, transition: Transition) -> None:
         self.promise_two_copies(transition)
-        self.world.execute(commands.Drain(N1))
-        self.world.tick()
+        self.world.execute(commands.Move(group_id_of("A"), N3, allow_pinned=True))
 
     def defer_eviction(self, transition: Transition) -> None:
         if transition.state is not State.WRITING:
@@ -211,7 +210,7 @@ TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
     ),
     On.DELETE: TransitionSetup.delete_record,
     On.PROMISE: TransitionSetup.promise_two_copies,
-    On.TAKE_OVER: TransitionSetup.drain_owner_of_two_copies,
+    On.TAKE_OVER: TransitionSetup.move_onto_promised_replica,
 }
 """For each event, the commands, reports or passage of time that trigger it."""
 
