@@ -40,6 +40,7 @@ from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.ids import Key, Tier
 from pinfold.loops.client.loop import CallFailed, CallFuture, LoopWire
+from pinfold.loops.interrupts import require_native_threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,6 +57,7 @@ def connect_async(
 
     Takes the same arguments as `connect`.
     """
+    require_native_threads()
     return Connecting(lambda: AsyncConnection(start_client_loop(endpoints, make_wire, config, key)))
 
 

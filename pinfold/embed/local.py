@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from attrs import evolve
 
-from pinfold.backends.base import StoreBusy
+from pinfold.backends.base import StoreBusy, StoreDamaged, StoreForeign
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tier import DeviceBuffer
@@ -51,7 +51,7 @@ from pinfold.embed.folder import (
 )
 from pinfold.embed.order_file import OrderFile
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
-from pinfold.loops.interrupts import run_to_completion
+from pinfold.loops.interrupts import require_native_threads, run_to_completion
 from pinfold.loops.logs import Log, make_log
 from pinfold.loops.node.loop import NodeLoop
 from pinfold.metrics.traces import make_tracer
@@ -108,6 +108,7 @@ class LocalCache(Connection):
     ) -> None:
         if bool(ssd) != (path is not None):
             raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")
+        require_native_threads()
         values = {
             "node.name": "local",
             "node.hbm": _format_size(hbm),
@@ -505,6 +506,7 @@ def _open_metadata_store(path: Path | None, log: Log) -> MetadataStore:
 
 def _open_revision_ceiling_store(path: Path) -> MetadataStore:
     from pinfold.backends.metadata.lmdb import LmdbStore
+    from pinfold.backends.metadata.lmdb_folder import DATA_NAME
 
     try:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)
@@ -512,4 +514,11 @@ def _open_revision_ceiling_store(path: Path) -> MetadataStore:
         raise StoreBusy(
             f"{error}: call `close()` on the LocalCache that has it open. To share a cache between "
             "processes, use `pinfold up` and `pinfold.connect`"
+        ) from None
+    except (StoreDamaged, StoreForeign) as error:  # a damaged header looks like a foreign file
+        if not (path / DATA_NAME).is_file():
+            raise
+        raise type(error)(
+            f"{error}. If {path.parent} is the folder of a LocalCache, delete {path / DATA_NAME}: "
+            "the cache rebuilds it, and keeps its groups"
         ) from None

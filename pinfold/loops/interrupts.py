@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import _thread
 import logging
+import select
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
@@ -18,6 +20,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
+from pinfold.core.errors import WorldError
 from pinfold.system.clock import monotonic
 
 T = TypeVar("T")
@@ -136,6 +139,17 @@ def wait_for_all(futures: Iterable[InterruptibleFuture[Any]], timeout_s: float) 
 
 def can_be_interrupted() -> bool:
     return threading.get_ident() == threading.main_thread().ident
+
+
+def require_native_threads() -> None:
+    """Refuse the patches of gevent and eventlet, under which a wait for a thread hangs."""
+    gevent = sys.modules.get("gevent.monkey")
+    is_patched = gevent and any(map(gevent.is_module_patched, ("threading", "select", "queue")))
+    if is_patched or not hasattr(select, "poll"):
+        raise WorldError(
+            "a connection or LocalCache needs native threads and polling, which gevent and "
+            "eventlet replace: use thread or asyncio workers"
+        )
 
 
 def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:

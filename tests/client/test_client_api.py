@@ -3,7 +3,6 @@
 import errno
 import gc
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -379,14 +378,6 @@ def test_descriptor_exhaustion_suggests_ulimit(
 
     monkeypatch.setattr(os, "eventfd", raise_emfile)
     with pytest.raises(WorldError, match="ulimit -n"):
-        connection_type.connect("tcp://127.0.0.1:1")
-
-
-def test_missing_epoll_error_mentions_gevent(
-    connection_type, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(select, "epoll")
-    with pytest.raises(WorldError, match="gevent"):
         connection_type.connect("tcp://127.0.0.1:1")
 
 

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -148,6 +149,25 @@ def test_emptied_folder_stores_again(tmp_path, pattern, is_open):
         assert not cache.load_prefix([make_key("a")])
         put_group(cache, "b")
     assert list_cached(tmp_path) == "b"
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda data: b"text", id="replaced"),
+        pytest.param(lambda data: bytes(len(data)), id="zeroed"),
+        pytest.param(lambda data: data[:8192], id="truncated"),
+        pytest.param(lambda data: data[:8192].ljust(len(data), b"\xff"), id="overwritten"),
+    ],
+)
+def test_error_for_a_damaged_database_says_what_to_delete(tmp_path, damage):
+    put_groups(tmp_path, "a")
+    database = tmp_path / "directory" / "data.mdb"
+    database.write_bytes(damage(database.read_bytes()))
+    with pytest.raises(pinfold.StoreError, match=f"delete {re.escape(str(database))}"):
+        open_cache(tmp_path)
+    database.unlink()
+    assert list_cached(tmp_path) == "a"
 
 
 @pytest.mark.parametrize("has_mark", [False, True])
