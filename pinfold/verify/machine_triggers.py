@@ -67,10 +67,24 @@ def _is_automatic(machine: Any, trigger: str) -> bool:
     ) and _has_state(machine, target)
 
 
-def _list_nested_triggers(scope: Any) -> Iterator[str]:
+def _list_nested_states(scope: Any) -> Iterator[Any]:
     for state in getattr(scope, "states", {}).values():
-        yield from getattr(state, "events", ())
-        yield from _list_nested_triggers(state)
+        yield state
+        yield from _list_nested_states(state)
+
+
+def _is_blueprint(machine: Any, model: Any, machines: list[Any]) -> bool:
+    """Return whether a machine only lends its states to another, as its `children`.
+
+    The parent then has its triggers. A blueprint that has a separate model also runs by itself.
+    """
+    own = set(map(id, machine.states.values()))
+    for parent in machines:
+        states = parent.states.values()
+        children = [child for state in states for child in _list_nested_states(state)]
+        if not own.isdisjoint(map(id, children)):
+            return model is machine or id(model) in map(id, parent.models)
+    return False
 
 
 def _list_triggers(machine: Any) -> list[str]:
@@ -80,7 +94,8 @@ def _list_triggers(machine: Any) -> list[str]:
                 if edges and name is not None and not _has_state(machine, name):
                     raise BadMachine(f"trigger {trigger!r} names the unknown state {name!r}")
     declared = [trigger for trigger in machine.events if not _is_automatic(machine, trigger)]
-    return list(dict.fromkeys([*declared, *_list_nested_triggers(machine)]))
+    nested = [name for each in _list_nested_states(machine) for name in getattr(each, "events", ())]
+    return list(dict.fromkeys([*declared, *nested]))
 
 
 class MachineSnapshot(NamedTuple):
@@ -142,7 +157,8 @@ class Models:
         self._wiring_copy = [*map(copy, self._wiring)]
         for prefix, model in zip(self._prefixes, self._models, strict=True):
             for number, each in enumerate(self._machines):
-                if id(model) in map(id, each.models):
+                is_used = each is machine or not _is_blueprint(each, model, self._machines)
+                if is_used and id(model) in map(id, each.models):
                     for trigger in _list_triggers(each):
                         suffix = f" (machine {number + 1})" * (prefix + trigger in self.steps)
                         self.steps[prefix + trigger + suffix] = each, model, trigger

@@ -310,6 +310,30 @@ def test_nested_states_inherit_triggers():
     assert result.steps == ["start", "up"]
 
 
+@pytest.mark.parametrize("remap", [None, {"done": "idle"}])
+@pytest.mark.parametrize("has_own_model", [False, True])
+def test_reused_child_machine_runs_only_through_its_parent(remap, has_own_model):
+    counted = set()
+    child = HierarchicalMachine(
+        model=SimpleNamespace() if has_own_model else "self",
+        states=["one", "two", "done"],
+        transitions=[["finish", "two", "done"]],
+        initial="one",
+    )
+    child.add_transition("count", "one", "two", after=lambda: counted.add(parent.state))
+    parent = HierarchicalMachine(
+        states=["idle", {"name": "busy", "children": child, "remap": remap}],
+        transitions=[["start", "idle", "busy"]],
+        initial="idle",
+    )
+    result = check_machine(parent, invariants=[lambda _: "idle" not in counted])
+    assert result.steps == ["other[0].count"] * has_own_model
+    assert check_machine(parent, invariants=[lambda _: "busy_two" not in counted]).steps == [
+        "start",
+        "count",
+    ]
+
+
 @pytest.mark.parametrize("kind", [Machine, HierarchicalMachine])
 @pytest.mark.parametrize("edge", [("a", "typo"), ("typo", "b"), ("a", "b_typo")])
 def test_mistyped_state_is_refused_by_name(kind, edge):
