@@ -176,7 +176,7 @@ def run_check_command(
     Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
     11 deadlock, 12 invariant violated, 13 quiescence or goal unreachable.
     """
-    if target and ":" in target and not target.endswith(".toml"):
+    if target and ":" in target and not target.lower().endswith(".toml"):
         if any((worlds, every, deep, mutant, mutants, scenario, itf, coverage is not None)):
             raise click.UsageError("MODULE:NAME can only be combined with --max-states")
         result = machines.check_module(target, max_states or machine_search.STATES_MAX)

@@ -3,6 +3,7 @@
 import pytest
 
 from pinfold.cli import main
+from pinfold.verify.checker.world_file import load_world
 
 WORLD = """about = "A group is read."
 setup = ["create g at n1", "write g", "unpin g"]
@@ -88,3 +89,9 @@ def test_violation_during_the_setup_shows_its_steps(check, claim, steps):
     assert code == 12
     assert all(step in shown for step in steps)
     assert steps[-1] in shown.splitlines()[-1]
+
+
+def test_world_file_may_have_an_upper_case_suffix(tmp_path):
+    file = tmp_path / "MINE.TOML"
+    file.write_text(WORLD)
+    assert load_world(str(file)).clients

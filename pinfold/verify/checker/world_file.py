@@ -368,7 +368,7 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
         return evolve(_build_world(name, generate_world(name)), is_bundled=True)
     source_folder = folder or worlds_folder()
     stem = name.removesuffix("_shipped")
-    is_path = name.endswith(".toml")
+    is_path = name.lower().endswith(".toml")
     path = Path(name) if is_path else source_folder / f"{stem}.toml"
     available = world_names(folder)
     if not is_path and name not in available:
