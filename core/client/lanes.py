@@ -20,6 +20,8 @@ from pinfold.core.client.state import CallRecord, ClientConfig, ClientState, Exc
 INITIAL_WINDOW_BYTES: Final = 16 << 20
 REQUESTS_MIN: Final = 2
 """A lane always allows this many requests, so that one lost message does not stop it."""
+RATE_ERROR_PERCENT: Final = 10
+"""How much sooner than estimated a transfer may well end, as other clients leave the link."""
 
 
 def open_lane(state: ClientState, config: ClientConfig, lane_id: LaneId, now: int) -> Lane:
@@ -68,14 +70,15 @@ def is_too_late(
     if newest.deadline <= record.deadline:
         # No other call would gain its time, so only an unstarted part is skipped. An idle lane
         # always sends, and so finds out that its link has recovered.
-        return spare_ms < 0 and not sent_blocks and lane.requests > 0
+        is_hopeless = spare_ms < -needed_ms * RATE_ERROR_PERCENT // 100
+        return is_hopeless and not sent_blocks and lane.requests > 0
     backlog_bytes = lane.flight_bytes + len(lane.queue) * record.route.size_bytes
     is_overloaded = now + backlog_bytes // lane.rate >= newest.deadline
     if sent_blocks or not is_overloaded:
         return spare_ms < 0
     # Some call will fail anyway, and the rate varies. So a close call yields to the newest one, if
     # that has more than twice its time to spare.
-    return spare_ms < min(needed_ms, newest.deadline - record.deadline)
+    return spare_ms < min(part_bytes // lane.rate, newest.deadline - record.deadline)
 
 
 def is_continuation(record: CallRecord, previous: CallRecord) -> bool:
