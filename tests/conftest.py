@@ -12,6 +12,7 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 
 from pinfold.processes import probe
 from pinfold.verify.mutants import MUTANTS, planted
+from tests.engines.patches import LOW_LOOKUP_THRESHOLDS
 from tests.suites import EXTENDED, FIRST_TESTS, PRODUCT, SUITES, find_suite, is_listed_as_extended
 from tests.support.launcher.own_process import OwnProcessPlugin
 from tests.support.launcher.plugin import LauncherPlugin
@@ -143,6 +144,12 @@ def restore_switch_interval() -> Iterator[None]:
     interval_s = sys.getswitchinterval()
     yield
     sys.setswitchinterval(interval_s)
+
+
+@pytest.fixture
+def low_lookup_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in LOW_LOOKUP_THRESHOLDS.items():
+        monkeypatch.setattr(name, value)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

@@ -31,6 +31,11 @@ def cpu_only_environment():
         yield
 
 
+@pytest.fixture(autouse=True)
+def _lower_thresholds(low_lookup_thresholds):
+    pass
+
+
 @pytest.fixture(name="model", scope="module")
 def model_fixture(tmp_path_factory):
     return make_model(tmp_path_factory.mktemp("model") / "llama")

@@ -9,7 +9,7 @@ from tempfile import NamedTemporaryFile
 from unittest.mock import patch
 
 from tests.engines.helpers import ALWAYS_LOAD, make_kv_transfer_config
-from tests.engines.patches import lengthen_lookup_timeouts
+from tests.engines.patches import lengthen_lookup_timeouts, lower_lookup_thresholds
 
 RESETS = ("plain", "connector", "pause", "sleep")
 """The ways in which `Engine.reset` empties vLLM's cache."""
@@ -66,6 +66,7 @@ def start_engine(model, endpoint, extra=None, environment=None, patches=(), **op
     that first run in the engine's process. With `ALWAYS_LOAD` in `extra`, lookups wait longer too.
     """
     extra = extra or {}
+    patches = [lower_lookup_thresholds, *patches]
     if ALWAYS_LOAD.items() <= extra.items():
         patches = [*patches, lengthen_lookup_timeouts]
     context = multiprocessing.get_context("forkserver")

@@ -19,6 +19,18 @@ LONG_LOOKUP_TIMEOUTS = {
 """A busy host must not turn a hit into a miss, and no option sets these."""
 
 
+LOW_LOOKUP_THRESHOLDS = {
+    "pinfold.engines.known_runs.OMITTED_CHUNKS_MIN": 1,
+    "pinfold.engines.known_runs.KNOWN_CHUNKS_MAX": 512,
+}
+"""With these, the short prompts of all tests meet abridged lookups and forgotten hints."""
+
+
+def lower_lookup_thresholds(_):
+    for name, value in LOW_LOOKUP_THRESHOLDS.items():
+        patch(name, value).start()
+
+
 def lengthen_lookup_timeouts(_):
     for name, value in LONG_LOOKUP_TIMEOUTS.items():
         patch(name, value).start()
