@@ -173,7 +173,10 @@ def test_write_deadline_is_capped_at_write_ms(world: DirectoryHarness) -> None:
 
 def test_stale_eviction_does_not_wait_for_a_newer_write(world: DirectoryHarness) -> None:
     epoch = world.create("A").epoch
-    world.expect_refusal(commands.Evict(group_id_of("A"), epoch - 1, wait=True), "StaleEpoch")
+    stale = commands.Evict(group_id_of("A"), epoch - 1, wait=True)
+    explained = world.send_request(commands.Explain(CLIENT, "t", world.session, stale))
+    assert explained.steps[1].endswith("no -> StaleEpoch")
+    world.expect_refusal(stale, "StaleEpoch")
     assert not world.get_group("A").leaving
     assert world.execute(commands.Evict(group_id_of("A"), epoch, wait=True)).waiting
 
