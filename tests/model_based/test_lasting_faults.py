@@ -7,6 +7,7 @@ import pytest
 from pinfold import Tier
 from pinfold.core.effects import CloneInstance
 from pinfold.core.errors import InvariantViolation
+from pinfold.core.node import freeing
 from pinfold.verify.simulator.calls import outages, routine
 from pinfold.verify.simulator.calls.execution import use_asyncio
 from pinfold.verify.simulator.calls.full_cluster import DETECTION_MS, MEMORY_SLOTS, FullCluster
@@ -141,3 +142,13 @@ def replace_memory(operators, _rng, client):
 )
 def test_puts_do_not_wait_for_the_memory_of_hung_moves(work):
     run_steps([hang_during_moves, *work, replace_memory], reserve=MEMORY_SLOTS)
+
+
+def test_model_reports_a_put_that_waits_for_a_hung_move(monkeypatch):
+    def ask_new_prompts(operators, _rng, client):
+        for _ in range(MEMORY_SLOTS // 2):
+            operators.ask_question(client, operators.make_document(TENANT))
+
+    monkeypatch.setattr(freeing, "_is_moving_to_failed_disk", lambda *_: False)
+    with pytest.raises(InvariantViolation, match="CALL-10"):
+        run_steps([hang_during_moves, ask_new_prompts], reserve=MEMORY_SLOTS)

@@ -69,9 +69,6 @@ class Operators(Callers):
             prompt, _ = arguments
             if prompt[0].tenant == LIMITED_TENANT or not self.list_nodes_in_service():
                 return config.timeout_ms  # it waits for space
-            if self.has_hung_disk():
-                # A victim whose memory a hung write uses frees nothing, so a later one must.
-                return self.cluster.config.heartbeat_ms + config.backoff_max_ms
         elif method == "put_cache":  # which asks for a disk, to show that this has failed
             return config.timeout_ms
         elif method == "load_prefix" and len(self.cluster.running) < len(self.cluster.config.nodes):
@@ -97,9 +94,6 @@ class Operators(Callers):
 
     def list_nodes_in_service(self) -> set[str]:
         return self.cluster.running.keys() - self.draining
-
-    def has_hung_disk(self) -> bool:
-        return any(self.cluster.disks[node].delayed for node in self.list_nodes_in_service())
 
     def list_nodes_with(self, key: Key) -> set[str]:
         return {node for node in self.cluster.running if group_id(key) in self._list_chunks([node])}

@@ -38,7 +38,7 @@ def _draw_healthy_nodes(operators: Operators, rng: Rng) -> list[str]:
     """Return up to two nodes, or none if a further fault could explain a wait."""
     in_service = sorted(operators.list_nodes_in_service())
     has_hidden_fault = any(map(operators.has_hidden_fault, in_service))
-    if has_hidden_fault or operators.has_hung_disk() or not operators.cluster.knows_its_faults():
+    if has_hidden_fault or not operators.cluster.knows_its_faults():
         return []
     return sorted(in_service, key=lambda _: rng.random_below(9))[: rng.mostly(2, 1)]
 
