@@ -18,7 +18,6 @@ from pinfold.core.reports import Condition
 from pinfold.verify.checker.directory_model import DirectoryModel
 from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.participants import Participants
-from pinfold.verify.checker.scripted_client import parse_script
 from pinfold.verify.checker.storage_model import StoredBlocks
 from pinfold.verify.reference import Reference
 from pinfold.verify.reference.view import list_readable
@@ -38,7 +37,7 @@ def find_pending_work(
     state = directory.machine.state
     if state.halted:
         return state.halted
-    if participants.file.restored and not all(map(state.groups.get, _list_survivors(participants))):
+    if not all(map(state.groups.get, _list_survivors(participants, directory.reference))):
         return "a group has no record although its data survived"
     reason = _find_pending_in_directory(state)
     if participants.file.background and directory.reference:
@@ -52,22 +51,15 @@ def find_pending_work(
     return reason or _find_pending_in_stores(participants, state, store)
 
 
-def _list_survivors(participants: Participants) -> list[GroupId]:
+def _list_survivors(participants: Participants, reference: Reference | None) -> list[GroupId]:
     """Return the groups that a restore must bring back.
 
     A new write replaces its group's surviving copies at once, and may then be aborted.
     """
-    file = participants.file
-    places = [*participants.nodes, *participants.stores]
-    rewritten = {
-        instruction.group
-        for _, lines in file.clients
-        for line in parse_script(file.name, lines, participants.groups, places)
-        for instruction in line
-        if instruction.verb == "write"
-    }
-    named = zip(participants.groups, participants.specs, strict=True)
-    return [spec.group for name, spec in named if not spec.members and name not in rewritten]
+    if not (participants.file.restored and reference):
+        return []
+    single = [spec.group for spec in participants.specs if not spec.members]
+    return [group for group in single if group not in reference.rewritten]
 
 
 def _find_pending_in_directory(state: DirectoryState) -> str:

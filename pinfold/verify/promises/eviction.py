@@ -152,7 +152,8 @@ def check_eviction_stops_at_low_watermark(step: Step) -> None:
         # A stalled client keeps freed slots in use.
         staying += min(get_link(step.after, node).stalled, step.after.freeing.get(node, 0))
         # A group that may have another cause can still be the last victim for space.
-        largest = max(group.spec.slots for group in _list_evicted(step))
+        copies = [copy for group in _list_evicted(step) for copy in step.before.copies[group.id]]
+        largest = max(copy.slots for copy in copies if copy.node == node)
         was_needed = staying + largest + _count_demanded_slots(step) > low_slots
         require(was_needed, "EVICT-1", "{} evicts down to {} slots", node, staying)
 

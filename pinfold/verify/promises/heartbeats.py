@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from pinfold.core import orders, reports
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.policy.ranking import iter_victims
 from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import Copy
 from pinfold.core.evolve import evolve
@@ -75,8 +77,8 @@ def check_flush_gets_its_space(step: Step) -> None:
     evicted = _list_evicted_copies(step)
     if grant.slots >= request.slots or len(evicted) >= step.config.housekeeping_items:
         return
-    if any(copy.role is INCOMING for _, copy in iter_valid_facts(step, *SUCCESSES)):
-        return  # the batch ends at a copy that this heartbeat completes
+    if _is_next_victim_new(step):
+        return
     candidates = [
         copy
         for copy in list_copies_at(step.before, step.event.node)
@@ -88,6 +90,17 @@ def check_flush_gets_its_space(step: Step) -> None:
     if step.event.keeps_running and not grant.slots and _needs_all(request, left):
         return  # write-behind may have had to evict the put that needs the space
     require(not left, "FLUSH-1", "{} gets only {}", request, grant)
+
+
+def _is_next_victim_new(step: Step) -> bool:
+    """Return whether the batch has ended at a copy that this heartbeat completes."""
+    facts = iter_valid_facts(step, *SUCCESSES)
+    new = [get_group_of(step.before, copy).id for _, copy in facts if copy.role is INCOMING]
+    if not new:
+        return False
+    context = StepContext(step.after.copy(), step.config, step.now)
+    victim = next(iter_victims(context, step.event.node), None)
+    return victim is not None and victim[-1] in new
 
 
 @on_heartbeat()

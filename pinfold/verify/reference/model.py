@@ -79,6 +79,7 @@ class Reference(ModelState):
             sorted(self.hosts.items()),
             purges,
             self.is_adopting,
+            sorted(self.rewritten),
             self.is_draining_runs,
             sorted(self.awaited),
             self.lost,
@@ -123,6 +124,8 @@ class Reference(ModelState):
                 self.entries[answer.group] = Entry(write=answer.copy.revision)
                 self.put_copies |= {answer.copy}
                 self.stop_awaiting_group(answer.group)
+                if self.is_adopting:
+                    self.rewritten |= {answer.group}
             case answers.ReplicaAccepted(enough=True):
                 promised = self.view.groups[answer.group]
                 for key, group in self.view.groups.items():
@@ -217,6 +220,7 @@ class Reference(ModelState):
             if copy.store and copy.role is FREEING:
                 self.awaited.pop(copy.copy, None)
         self.is_adopting = adopt
+        self.rewritten = frozenset()
         self.view = view
         self._load_backup(backup or Reference(self.settings, view))
         for purge in self.purges.values():

@@ -125,6 +125,8 @@ class ModelState:
     limits: dict[str, TenantLimits] = Factory(dict[str, TenantLimits])
     is_adopting: bool = False
     """Whether a restore has allowed the cluster to adopt copies that it has no record of."""
+    rewritten: frozenset[GroupId] = frozenset()
+    """The keys whose write has begun since then, which gives up their surviving copies."""
     is_draining_runs: bool = False
     awaited: dict[CopyId, AwaitedCopy] = Factory(dict[CopyId, AwaitedCopy])
     lost: tuple[LostCopy, ...] = ()

@@ -134,8 +134,6 @@ def _release_range(walk: Walker, sessions: list[SessionId], hold: HoldId) -> Non
         releases.append(commands.Unpin(first, parts=rng.pick((1, 1, 2, 3, 4))))
     releases += [commands.Unpin(hold._replace(ordinal=ordinal), parts=2) for ordinal in range(5)]
     for release in releases:
-        if not _is_defined(walk, sessions[0], release):
-            release.parts = 1
         walk.dry_run(rng.pick(sessions), release)
     walk.send(rng.pick(sessions), releases[0])
 
@@ -152,12 +150,6 @@ def _check_response_limits(walk: Walker, number: SessionId, key: GroupId) -> Non
         answer = directory.step(query, walk.now).reply[0].message.answer
         listed = getattr(answer, "holds", getattr(answer, "lost", ()))
         require(len(listed) <= 1, "LIMIT-1", f"{query} lists {len(listed)} holds")
-
-
-def _is_defined(walk: Walker, session: SessionId, release: commands.Unpin) -> bool:
-    """Return False for a range that reaches the lost holds of another item of its batch."""
-    named = walk.model.holds.list_named(session, release) if walk.model else {}
-    return all(release.hold.ordinal in hold.granted for hold in named.values() if hold.is_lost)
 
 
 def load_from_store(walk: Walker) -> None:
