@@ -232,8 +232,7 @@ class Callers:
         entry = self.model.entries[key]
         value = next(iter(entry.values))
         if len(entry.values) > 1 or value is None:
-            got = self.auditor.get_cache(key)
-            value = Value(tuple(map(bytes, got.data)), got.checksum)
+            value = Value.from_read(self.auditor.get_cache(key))
         described = self.auditor.describe(key)
         self.model.on_audit(key, value, list_places(described))
         if entry.options:

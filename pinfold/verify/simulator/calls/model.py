@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from attrs import define, field
 
+from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import HoldId, HoldKind, Key
 from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
@@ -38,6 +39,10 @@ class Value(NamedTuple):
 
     content: Content
     checksum: str
+
+    @classmethod
+    def from_read(cls, got: GotGroup) -> Value:
+        return cls(tuple(map(bytes, got.data)), got.checksum)
 
 
 @define

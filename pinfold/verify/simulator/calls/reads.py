@@ -13,7 +13,7 @@ from pinfold.core.ids import NO_COPY, HoldKind, Key, MovePolicy, group_id
 from pinfold.loops.client.future import CallFailed
 from pinfold.verify.reference.view import require
 from pinfold.verify.simulator.calls.callers import Callers
-from pinfold.verify.simulator.calls.model import MISSES, Hold, get_reason
+from pinfold.verify.simulator.calls.model import MISSES, Hold, Value, get_reason
 from pinfold.verify.simulator.calls.prompts import (
     NODES,
     draw_key,
@@ -135,6 +135,24 @@ def view(callers: Callers, rng: Rng, client: str) -> None:
 
 def get_many(callers: Callers, rng: Rng, client: str) -> None:
     read_keys(callers, rng, client, draw_keys(rng), _draw_options(callers, rng))
+    if not callers.model.faults:
+        _read_without_routes(callers, draw_keys(rng))
+
+
+def _read_without_routes(callers: Callers, keys: list[Key]) -> None:
+    """CALL-1: the directory's own routes lead to each key's bytes, in any order of the keys.
+
+    The callers have most routes from their puts, and so rarely depend on a lookup.
+    """
+    callers.log.append(f"a new connection reads {', '.join(map(format_key, keys))}")
+    cache = callers.cluster.connect("newcomer")
+    results = cache.get_many(keys)
+    callers.cluster.crash(cache)
+    for key, got in _pair(keys, results):
+        value = None if isinstance(got, CallFailed) else Value.from_read(got)
+        is_allowed = value in callers.model.look_up(key).values
+        problem = "is missing" if value is None else "has other bytes"
+        require(is_allowed, "CALL-1", f"{format_key(key)} {problem} for a new connection")
 
 
 def read_keys(callers: Callers, rng: Rng, client: str, keys: list[Key], options: Options) -> None:
