@@ -114,7 +114,7 @@ check:
 ### Releasing
 .PHONY: check-release nightly release newest
 
-## Run all checks for a release, or those in PARTS; resumable (CONTRIBUTING.md)
+## Run the checks of every release, or the parts in PARTS; resumable (CONTRIBUTING.md)
 check-release:
 	bash .ci/release $(PARTS)
 
@@ -144,7 +144,7 @@ newest:
 	  PYTHON=$(PYTHON) tests/engines/run --latest && exit $$checks
 
 ### Verification (specs/verification.md)
-.PHONY: explore explore-share check-full swarm new-seeds prove spec mutants mutants-full find
+.PHONY: explore explore-share explore-deep check-full swarm new-seeds prove spec mutants mutants-full find
 
 ## Model-check the fast worlds with a coverage floor, and then their mutants
 # QUICK=1 leaves out the coverage, here and in `make swarm`, and the mutants, which `make test-extended` also runs.
@@ -155,6 +155,10 @@ explore: $(STAMP)
 ## Model-check the share of the fast worlds that follows from the commit
 explore-share: $(STAMP)
 	$(BIN)/python -m tests.support.world_share --jobs 2 $(CHECK_FLAGS)
+
+## Model-check only the deep worlds; resumable
+explore-deep: $(STAMP)
+	$(BIN)/pinfold check --deep $(CHECK_FLAGS)
 
 ## Model-check all worlds, also the deep ones; resumable
 RESULTS_PAGE ?=

@@ -1,4 +1,4 @@
-# The parts of the release check. Those that are likeliest to find a bug come first. Sourced by `release`.
+# The long checks, in parts. Sourced by `release`. CONTRIBUTING.md says which change needs which part.
 #
 # `check_NAME` runs a part. It is repeated after a change to that function, to the Makefile outside its comments, to
 # constraints.txt or pyproject.toml, or to what the part declares:
@@ -20,26 +20,6 @@ files 'tests/verify/*seeds.*'
 uses_version
 check_new_seeds() { run_make new-seeds; }
 
-# All engine tests, with the quarter of the differential seeds that the version selects.
-part engines
-files pinfold/engines/ pinfold/client/ backends/tensors.py examples/ tests/engines/ specs/compatibility.md
-code_blocks README.md docs/embedding.md docs/engines/ docs/operations/planning.md
-uses_version
-check_engines() {
-  has etcd || install_debian_tools
-  run_make engines
-}
-
-# `make test-stalled`: `make test` and the tests with real processes, while they and their servers stall.
-part stalls
-files core/ backends/ transport/ pinfold/ tests/ '!tests/engines/' '!tests/mutants/' '!tests/verify/fixed_seeds.txt'
-check_stalls() {
-  add_tools_to_path
-  install_debian_tools
-  install_conda_tools
-  run_make transformers test-stalled
-}
-
 # `make check`, whose tests also read the prose and the Makefile's comments.
 part ci
 files '**'
@@ -60,19 +40,60 @@ check_etcd() {
   PATH="$PWD/build/etcd/bin:$PATH" run_make test PYTEST_FLAGS="--slow tests/backends/etcd"
 }
 
-# The swarm, with its floor on statement coverage; 200 seeds of the profile `calls`; the fixed seeds.
-part swarm
-files core/ backends/ transport/ pinfold/ '!pinfold/engines/' '!pinfold/workloads/' 'tests/verify/*seeds.*'
-check_swarm() { run_make swarm; }
+# The tests marked `slow` or `nightly`, except the engines'. They include failovers with etcd, the chart, all releases before
+# the last, more examples of each message type, and ten minutes of fuzzing a node's streams.
+part long-tests
+files core/ backends/ transport/ pinfold/ deploy/ examples/ benchmarks/ tests/ '!tests/engines/' '!tests/mutants/'
+files '!tests/verify/fixed_seeds.txt' specs/compatibility.md
+code_blocks '**/*.md'
+check_long_tests() {
+  add_tools_to_path
+  install_debian_tools
+  install_conda_tools
+  run_make transformers test PYTEST_FLAGS="tests --ignore=tests/engines --slow --require-traces -m 'slow or nightly'"
+}
 
 # All fast worlds, with their floor on statement coverage.
 part worlds
 files core/ pinfold/verify/ '!pinfold/verify/simulator/' specs/worlds/
 check_worlds() { run_make explore; }
 
+# The fault soak, for one hour.
+part soak
+files core/ backends/ transport/ pinfold/ '!pinfold/engines/' '!pinfold/verify/'
+check_soak() { run_make soak SOAK_FLAGS="--minutes 60 --seed 7 --faults all"; }
+
+# Every release runs the parts above, in this order. The others run only by name.
+release_parts=("${parts[@]}")
+
+# All engine tests, with the quarter of the differential seeds that the version selects.
+part engines
+files pinfold/engines/ pinfold/client/ backends/tensors.py examples/ tests/engines/ specs/compatibility.md
+code_blocks README.md docs/embedding.md docs/engines/ docs/operations/planning.md
+check_engines() {
+  has etcd || install_debian_tools
+  run_make engines
+}
+
+# `make test-stalled`: `make test` and the tests with real processes, while they and their servers stall.
+part stalls
+files core/ backends/ transport/ pinfold/ tests/ '!tests/engines/' '!tests/mutants/' '!tests/verify/fixed_seeds.txt'
+check_stalls() {
+  add_tools_to_path
+  install_debian_tools
+  install_conda_tools
+  run_make transformers test-stalled
+}
+
+# The swarm, with its floor on statement coverage; 200 seeds of the profile `calls`; the fixed seeds.
+part swarm
+files core/ backends/ transport/ pinfold/ '!pinfold/engines/' '!pinfold/workloads/' 'tests/verify/*seeds.*'
+check_swarm() { run_make swarm; }
+
 # The symbolic proofs.
 part proofs
-files 'core/*.py' core/directory/ proofs/
+files proofs/ core/{ids,runs,evolve}.py core/directory/invariants.py core/directory/state/records.py
+files core/directory/records/{table,transitions,members}.py
 check_proofs() { run_make prove; }
 
 # The TLA+ checks.
@@ -90,19 +111,6 @@ files '!tests/verify/'
 code_blocks docs/embedding.md docs/reference/
 check_mutants() { run_make mutants-full; }
 
-# The tests marked `slow` or `nightly`, except the engines'. They include failovers with etcd, the chart, all releases before
-# the last, more examples of each message type, and ten minutes of fuzzing a node's streams.
-part long-tests
-files core/ backends/ transport/ pinfold/ deploy/ examples/ benchmarks/ tests/ '!tests/engines/' '!tests/mutants/'
-files '!tests/verify/fixed_seeds.txt' specs/compatibility.md
-code_blocks '**/*.md'
-check_long_tests() {
-  add_tools_to_path
-  install_debian_tools
-  install_conda_tools
-  run_make transformers test PYTEST_FLAGS="tests --ignore=tests/engines --slow --require-traces -m 'slow or nightly'"
-}
-
 # The CUDA builds on a stand-in runtime.
 part cuda
 files pinfold/engines/ pinfold/client/ pinfold/embed/ backends/tensors.py backends/tiers/hbm.py tests/engines/
@@ -114,7 +122,7 @@ check_cuda() {
   run_make cuda
 }
 
-# All worlds, also the deep ones. specs/explorer.md has their time and memory.
+# The deep worlds. specs/explorer.md has their time and memory.
 part deep-worlds
 files core/ pinfold/verify/ '!pinfold/verify/simulator/' specs/worlds/
-check_deep_worlds() { run_make check-full; }
+check_deep_worlds() { run_make explore-deep; }

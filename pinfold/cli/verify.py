@@ -99,7 +99,7 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
     help="A world from specs/worlds, a generated FIRST-SECOND-FAULT, or a .toml file. Repeatable.",
 )
 @click.option("--all", "every", is_flag=True, help="Check all fast configurations.")
-@click.option("--deep", is_flag=True, help="With --all: include the deep configurations.")
+@click.option("--deep", is_flag=True, help="Check the deep configurations; with --all, both kinds.")
 @click.option(
     "--mutant", callback=_parse_mutant, metavar="NAME", help="Inject this known bug first."
 )
@@ -191,8 +191,8 @@ def run_check_command(
     worlds += (target,) if target else ()
     if worlds and (every or deep):
         raise click.UsageError("pass --world or --all, not both")
-    if deep and not every:
-        raise click.UsageError("--deep requires --all")
+    if write_results and deep and not every:
+        raise click.UsageError("--write-results requires --all")
     if (fresh or write_results) and not deep:
         raise click.UsageError("--fresh and --write-results require --deep")
     if mutants and (mutant or fresh or write_results):
@@ -200,7 +200,7 @@ def run_check_command(
     if coverage is not None and (deep or mutants):
         raise click.UsageError("--coverage cannot be combined with --deep or --mutants")
     measured = _CoverageRun(coverage)
-    names = worlds or (world_names() if deep else list_fast_worlds() if every else [])
+    names = worlds or _select_worlds(fast=every, deep=deep)
     if not names:
         raise click.UsageError("pass --world NAME or --all")
 
@@ -240,6 +240,11 @@ def run_check_command(
     lines = checker.format_summary(results)
     code = measured.print_result(cli, report, lines, with_scoring=False)
     return checker.worst_exit_code(results) or code
+
+
+def _select_worlds(*, fast: bool, deep: bool) -> list[str]:
+    fast_worlds = list_fast_worlds()
+    return [name for name in world_names() if (fast if name in fast_worlds else deep)]
 
 
 def _run_mutants(cli: CliContext, names: Sequence[str], jobs: int) -> int:

@@ -114,13 +114,14 @@ def test_step_reports_its_own_cpu_seconds(clone: Path) -> None:
 
 
 def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
-    run = run_script(clone, ".ci/release", failing="fetch_newer| spec$")
+    (clone / ".ci/run").write_text("")
+    run = run_script(clone, ".ci/release", failing="fetch_newer| explore$")
     assert run.returncode == 1
-    assert list_failed_steps(run.stdout) == {"etcd", "tla"}
-    assert {"new-seeds", "prove", "swarm", "explore"} <= set(list_make_targets_called(clone))
+    assert list_failed_steps(run.stdout) == {"etcd", "worlds"}
+    assert list_make_targets_called(clone)[-1] == "soak"
 
     assert run_script(clone, ".ci/release").returncode == 0
-    assert list_make_targets_called(clone) == ["test", "spec"]
+    assert list_make_targets_called(clone) == ["test", "explore"]
 
     (clone / "constraints.txt").touch()
     assert run_script(clone, ".ci/release", "worlds").returncode == 0
@@ -135,24 +136,38 @@ def run_release_check(clone: Path, *parts: str) -> list[str]:
     return re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
 
 
+def test_release_runs_its_parts_only_after_the_new_seeds_have_passed(clone: Path) -> None:
+    assert run_script(clone, ".ci/release", failing="new-seeds").returncode == 1
+    assert list_make_targets_called(clone) == ["new-seeds"]
+    assert " ".join(run_release_check(clone)) == "new-seeds ci package etcd long-tests worlds soak"
+
+
+def test_guide_says_when_to_run_each_part() -> None:
+    guide = (ROOT / "CONTRIBUTING.md").read_text()
+    table = guide.partition("### Which change needs which check")[2].partition("###")[0]
+    rows = [line for line in table.splitlines() if line.startswith("|")]
+    assert set(read_patterns()) <= set(re.findall(r"`([\w-]+)`", "".join(rows)))
+
+
 def test_edit_undoes_only_the_parts_that_it_touches(clone: Path) -> None:
-    every_part = run_release_check(clone)
-    assert len(every_part) == 14
-    assert every_part[:3] == ["new-seeds", "engines", "stalls"]
+    every_part = list(read_patterns())
+    assert run_release_check(clone, *every_part) == every_part
+    core_parts = "ci long-tests worlds soak stalls swarm {}tla mutants deep-worlds"
     edits = [
         ("specs/results.md", "prose", "ci"),
         ("README.md", "prose", "ci package"),
-        ("README.md", "```\nexample\n```\n", "engines ci package long-tests"),
+        ("README.md", "```\nexample\n```\n", "ci package long-tests engines"),
         ("tests/verify/fixed_seeds.txt", "", "new-seeds ci swarm"),
-        ("pinfold/engines/vllm/worker.py", "", "engines stalls ci long-tests cuda"),
-        ("core/node/io.py", "", "stalls ci swarm worlds tla mutants long-tests deep-worlds"),
-        ("pyproject.toml", 'version = "1.1"\n', "new-seeds engines ci package"),
+        ("pinfold/engines/vllm/worker.py", "", "ci long-tests engines stalls cuda"),
+        ("core/directory/timers.py", "", core_parts.format("")),
+        ("core/directory/records/table.py", "", core_parts.format("proofs ")),
+        ("pyproject.toml", 'version = "1.1"\n', "new-seeds ci package"),
         ("constraints.txt", "", " ".join(every_part)),
     ]
     for file, text, parts in edits:
         (clone / file).parent.mkdir(parents=True, exist_ok=True)
         (clone / file).write_text(text)
-        assert run_release_check(clone) == parts.split(), file
+        assert run_release_check(clone, *every_part) == parts.split(), file
 
 
 def test_stamps_ignore_only_comments_and_the_version(clone: Path) -> None:

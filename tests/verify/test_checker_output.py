@@ -219,7 +219,7 @@ def test_passing_check_writes_no_scenario_file(
         (["--world", "move", "--max-states", "-1"], "-1 is not in the range"),
         (["--world", "move", "--jobs", "0"], "0 is not in the range"),
         (["--world", "move", "--all"], "pass --world or --all, not both"),
-        (["--deep"], "--deep requires --all"),
+        (["--deep", "--write-results", __file__], "--write-results requires --all"),
         ([], "pass --world NAME or --all"),
         (
             ["--world", "held_group", "--mutant", "evicts_ignore_pins", "--itf", "/dev/null/x"],

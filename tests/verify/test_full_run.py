@@ -307,3 +307,14 @@ def test_checker_subprocesses_exit_with_their_parent() -> None:
         wait_until(
             lambda: not worker.exists() or ") Z " in worker.read_text(), "the worker has exited"
         )
+
+
+def test_deep_alone_leaves_out_the_fast_worlds(monkeypatch, tmp_path):
+    def record_tiers(files, **options):
+        tiers.update(file.tier for file in files)
+        return check_worlds_reusing_saved_results(load_checker_configs(SMALL[0]), **options)
+
+    tiers = set()
+    monkeypatch.setattr(full_run, "check_worlds_reusing_saved_results", record_tiers)
+    assert main(["check", "--deep", "--keep", str(tmp_path)]) == 0
+    assert tiers == {"deep"}
