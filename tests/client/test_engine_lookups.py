@@ -2,6 +2,7 @@
 
 from concurrent.futures import Future
 from contextlib import closing
+from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -12,8 +13,9 @@ from hypothesis import strategies as st
 
 from pinfold import LocalCache
 from pinfold.core.ids import Key, Layout, Tier, compute_sibling_ids, group_id
-from pinfold.engines import lookups
+from pinfold.engines import known_runs, lookups
 from pinfold.engines.chunks import Chunks
+from pinfold.engines.known_runs import KnownRuns
 from pinfold.engines.lookups import (
     ChunkSequence,
     KeyTemplate,
@@ -30,6 +32,9 @@ CHAIN = [b"chain %d" % number for number in range(8)]
 WINDOWED = [b"window %d" % number for number in range(8)]
 FULL = [ChunkSequence(CHAIN, 1)]
 HYBRID = [*FULL, ChunkSequence(WINDOWED, 1, window=2)]
+
+
+pytestmark = pytest.mark.usefixtures("low_lookup_thresholds")
 
 
 @pytest.fixture(name="cache")
@@ -91,6 +96,49 @@ def test_hit_is_not_shared_with_another_adapter(cache, shared):
     earlier = look_up(shared, FULL)
     assert look_up(shared, FULL, KeyTemplate("t", ("m", "r"), "lora", "root", 1)).hit_tokens == 0
     assert earlier.hit_tokens == 8
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_lookup_that_omits_a_held_prefix_equals_a_whole_one(cache, shared, seed):
+    """Runs are evicted, and stored again in other lengths, so that the hints become outdated."""
+    rng = Random(seed)
+    prompt = [b"chunk %d" % number for number in range(14)]
+    keys = list(map(TEMPLATE.make_key, prompt))
+    abridged_lookups = 0
+    for _ in range(12):
+        start = cache.find_prefix(keys)
+        end = rng.choice([len(keys), rng.randint(start, len(keys))])
+        cache.store_chain(
+            keys[:end], [[each] for each in prompt[start:end]], start=start, run=rng.randint(2, 6)
+        )
+        for _ in range(2):
+            length = rng.choice([len(prompt), rng.randint(2, len(prompt))])
+            sequences = [ChunkSequence(prompt[:length], 1)]
+            lookup = Lookup(shared, "request", TEMPLATE, sequences, length, is_first=True)
+            lookup.omit_held_prefix(rng.randint(length // 2, length))
+            lookup.run()
+            lookup.stop_sharing()
+            lookup.release_pins()
+            found = {each.group for each in cache.locate(keys, prefix=False, touch=False).routes}
+            cached = [prompt[at] for at in range(length) if group_id(keys[at]) in found]
+            assert lookup.hit_tokens == cache.find_prefix(keys[:length])
+            assert list(lookup.find_cached_shards(prompt[:length])) == cached
+            abridged_lookups += len(lookup.answers) < length
+        wait_until(lambda: not cache.status().holds, "the pins are released")
+        if group_id(victim := rng.choice(keys)) in found and rng.random() < 0.6:
+            cache.evict_cache(victim, wait=True)
+            cache.await_gone(victim)
+    assert abridged_lookups
+
+
+def test_known_runs_are_bounded_and_keep_the_latest():
+    hints = KnownRuns()
+    chains = [[b"%d/%d" % (chain, at) for at in range(8)] for chain in range(100)]
+    for chain in chains:
+        hints.update(chain, chain[1:])
+    remembered = [bool(hints.select_omitted(chain, len(chain))) for chain in chains]
+    assert remembered == sorted(remembered)
+    assert 0 < sum(remembered) <= known_runs.KNOWN_CHUNKS_MAX // 7 + 1 < len(chains)
 
 
 def test_queued_lookup_expires_only_without_progress(shared, monkeypatch, caplog):

@@ -6,7 +6,9 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from itertools import combinations
+from threading import Event
 
 import pytest
 
@@ -89,6 +91,37 @@ def test_order_of_writing_replaces_a_bad_file(tmp_path, fault):
         file.mkdir()
     put_groups(tmp_path, "xyz")
     assert list_cached(tmp_path) == "defg"
+
+
+@pytest.mark.parametrize("removal", ["purge", "eviction"])
+@pytest.mark.parametrize("ending", ["close", "failed save", "kill"])
+def test_no_file_names_a_removed_group(tmp_path, monkeypatch, removal, ending):
+    def list_traces():
+        traces = []
+        for file in tmp_path.rglob("*"):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                data = file.read_bytes()
+                traces += [name for name in "bcdefg" if group_id(make_key(name)) in data]
+        return traces
+
+    put_groups(tmp_path, "abcdefg")
+    assert set(list_traces()) == set("bcdefg")
+    with open_cache(tmp_path) as cache, monkeypatch.context() as patches:
+        if ending == "failed save":
+            has_failed = Event()
+            patches.setattr(OrderFile, "_write", lambda *_: has_failed.set())
+        if removal == "purge":
+            cache.await_purged(cache.purge(make_key("a").tenant).purge)
+        else:
+            for name in "bcdefg":
+                cache.evict_cache(make_key(name))
+        if ending == "kill":
+            wait_until(lambda: not list_traces(), "the files are clean without a close")
+        else:
+            wait_until(lambda: cache.status().groups <= 1, "the records are deleted")
+        if ending == "failed save":
+            wait_until(has_failed.is_set)
+    assert not list_traces()
 
 
 def test_order_applies_to_the_evictions_of_a_smaller_cache(tmp_path):

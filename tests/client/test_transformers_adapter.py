@@ -21,6 +21,7 @@ from tests.support.cuda_double import IS_REAL
 
 DEVICE = "cuda" if IS_REAL else "cpu"
 PROMPT = torch.randint(3, 100, (1, 150), generator=torch.Generator().manual_seed(0)).to(DEVICE)
+PIECE_TOKENS = 13
 OPTIONS = {"max_new_tokens": 3, "return_dict_in_generate": True, "output_logits": True}
 SIZES = {
     "vocab_size": 100,
@@ -53,6 +54,12 @@ def single_torch_thread():
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
+
+
+@pytest.fixture(autouse=True)
+def short_pieces(monkeypatch):
+    """Let the short prompts of all tests take several passes after a hit."""
+    monkeypatch.setattr("pinfold.engines.transformers.cached_call.PIECE_TOKENS", PIECE_TOKENS)
 
 
 @pytest.fixture(name="cache")
@@ -116,7 +123,7 @@ def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
     )
     for _ in range(2):
         cached.generate(PROMPT, max_new_tokens=1)
-    assert lengths == [150, 22]
+    assert lengths == [150, PIECE_TOKENS, 22 - PIECE_TOKENS]
 
 
 @pytest.mark.parametrize("hbm", [0, "1MiB"])

@@ -13,6 +13,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
     list_engine_warnings,
     make_prefix_cache,
+    short_pieces,
     single_torch_thread,
 )
 from tests.support.architectures import (

@@ -17,6 +17,7 @@ from pinfold.loops.client.loop import ClientLoop
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
     make_prefix_cache,
+    short_pieces,
     single_torch_thread,
 )
 from tests.support.architectures import ask, build_model, draw_tokens, make_inputs
@@ -81,6 +82,26 @@ def test_each_pair_of_lengths_gives_equal_logits(name):
         cached = wrap_model(name, cache)
         for number, (length, reply) in enumerate(product(lengths, replies)):
             check_conversation(cached, name, length, reply, addition=number % (2 * PIECE + 1))
+
+
+@pytest.mark.usefixtures("short_distances")
+@pytest.mark.parametrize("name", ["Llama-3", "Qwen3-VL", "Gemma-3-1B", "LFM3"])
+def test_drawn_batches_give_equal_logits(cache, monkeypatch, name):
+    """Rows, padding, samples and lengths meet each choice of passes."""
+    rng = random.Random(name)
+    cached = wrap_model(name, cache)
+    document = draw_tokens(24, seed=0)
+    hits = 0
+    for number in range(14):
+        monkeypatch.setattr(costs, "SHORT_TOKENS", rng.choice([0, 2 * PIECE, 1_000, 1_000]))
+        shared = document[: rng.randint(1, len(document))]
+        rests = [rng.randint(1, 3 * PIECE) for _ in range(rng.randint(1, 3))]
+        if name in WINDOWED or rng.random() < 0.4:  # a padded prompt must fit into the window
+            rests = rests[:1] * len(rests)
+        rows = [shared + draw_tokens(rest, 10 * number + row + 1) for row, rest in enumerate(rests)]
+        options = {"do_sample": True, "num_return_sequences": 2} if rng.random() < 0.3 else {}
+        hits += bool(ask(cached, *rows, tolerance=1e-4, **options).hit)
+    assert hits >= 4
 
 
 def record_passes(monkeypatch, model):

@@ -21,6 +21,7 @@ from pinfold.testing.chaos.cluster import ChaosCluster
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
     make_prefix_cache,
+    short_pieces,
     single_torch_thread,
 )
 from tests.support.architectures import (

@@ -16,6 +16,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     list_engine_warnings,
     make_prefix_cache,
     make_tiny_model,
+    short_pieces,
     single_torch_thread,
     torch,
 )

@@ -11,6 +11,7 @@ import pytest
 import pinfold
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
+from pinfold.engines import prefix_copies
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.foreign_prefixes import POPULAR_LOOKUPS, RECENT_LOOKUPS, ForeignPrefixes
 from pinfold.engines.lookups import ChunkSequence, KeyTemplate, Lookup, SharedAnswers
@@ -20,7 +21,7 @@ from pinfold.processes.probe import fetch_status
 from tests.engines.lookup_log import record_lookups
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("low_lookup_thresholds")]
 RANKS = range(2)
 PROMPT = [b"%04d" % number for number in range(100)]
 SYSTEM = PROMPT[:40]
@@ -204,6 +205,58 @@ def test_purge_removes_a_copy_that_is_in_flight(fleet, engines, monkeypatch, bat
         assert all(second.chunks.find(keys, 0))
     wait_until(stored.is_set, "the batch is stored")
     wait_until(lambda: count_copies(fleet, keys) == [0, 0], "both copies are purged")
+
+
+COPY_STEPS = ("pin", "load", "store", "pin again")
+
+
+@pytest.mark.parametrize("event", ["failure", "purge", "eviction", "close"])
+@pytest.mark.parametrize("step", COPY_STEPS)
+def test_interrupted_copy_leaves_nothing_behind(fleet, engines, monkeypatch, step, event):
+    """The prefix has three batches, and the event comes just before a step of the second."""
+    first, second = engines
+    first.serve(SYSTEM[:6])
+    keys = first.list_keys(SYSTEM[:6])[:6]
+    monkeypatch.setattr(prefix_copies, "BATCH_BYTES_MAX", 2 * len(make_content(keys[0])))
+    failure = pinfold.CallFailed(Failed(Refusal("Unavailable"), definite=False))
+    steps = count(-len(COPY_STEPS))
+    has_happened = Event()
+
+    def interrupt(admin):
+        if event == "purge":
+            admin.purge(tenant=first.template.tenant)
+            probe = [(first.template.make_key(b"probe"), [b"KV"])]
+            wait_until(lambda: not any(store_batch(probe)), "the home cell accepts puts again")
+        elif event == "eviction":
+            admin.evict_cache(keys[2], wait=True)
+        elif event == "close":
+            second.chunks.may_copy = False
+
+    def watch(function):
+        def run(*arguments):
+            if next(steps) == COPY_STEPS.index(step):
+                has_happened.set()
+                if event == "failure":
+                    return [failure, failure]
+                with connect(fleet.endpoint, home="c1") as admin:
+                    interrupt(admin)
+            return function(*arguments)
+
+        return run
+
+    store_batch = second.chunks.store_batch
+    monkeypatch.setattr(prefix_copies, "run_requests", watch(prefix_copies.run_requests))
+    monkeypatch.setattr(second.chunks._cache, "get_many", watch(second.chunks._cache.get_many))
+    monkeypatch.setattr(second.chunks, "store_batch", watch(store_batch))
+    for _ in range(POPULAR_LOOKUPS):
+        second.chunks.find(keys, 0)
+    wait_until(lambda: has_happened.is_set() and not second.chunks._is_copying, "the copy ends")
+    for cell in fleet.cells.values():
+        wait_until(lambda cell=cell: not fetch_status(cell.endpoint, 30_000, None).holds)
+    if event == "purge":
+        wait_until(lambda: count_copies(fleet, keys) == [0, 0], "both copies are purged")
+    else:
+        assert count_copies(fleet, keys[4:])[1] == 0, "the copy must stop"
 
 
 def test_copy_that_may_outlive_a_purge_is_logged(fleet, engines, monkeypatch, caplog):

@@ -6,9 +6,12 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from attrs import evolve
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pinfold.core import commands as commands
 from pinfold.core import long_passes, split_tables
@@ -267,6 +270,12 @@ def test_term_starts_alike_in_pieces_and_reports_progress(monkeypatch) -> None:
     in_pieces, report_count = start_term()
     assert in_pieces == whole
     assert report_count > 8 * 20
+
+
+@given(st.lists(st.integers(0, 9)), st.integers(1, 5))
+def test_sort_in_pieces_equals_one_sort(items, piece) -> None:
+    with patch.object(long_passes, "SORT_ITEMS", piece):
+        assert long_passes.sort_in_pieces(items, long_passes.ignore_progress) == sorted(items)
 
 
 def test_holds_of_ended_session_are_released_in_batches() -> None:

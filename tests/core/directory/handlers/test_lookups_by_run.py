@@ -1,27 +1,36 @@
 """Lookups that work per run, or omit chunks, have the effects of those that visit each chunk."""
 
+from itertools import takewhile
 from random import Random
 from unittest.mock import patch
 
+import attrs
 import pytest
 
 from pinfold.core import commands
+from pinfold.core.answers import Route
 from pinfold.core.directory import invariants
 from pinfold.core.directory.policy.reuse_model import ReuseModel
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import ForTenant
-from tests.core.directory.handlers.test_runs import ask_for_head, locate, put_run
-from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
+from pinfold.core.runs import narrow_route
+from tests.core.directory.handlers.test_runs import ask_for_head, locate, make_create, put_run
+from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
 
 CHAIN = "ABCDEFGHIJ"
 
 
-def make_world():
+def make_empty_world():
     world = DirectoryHarness(N1, N2)
     world.knows_runs = True
     world.run_slots = {N1: 6, N2: 6}
     world.send_inventory(N1)
     world.send_inventory(N2)
+    return world
+
+
+def make_world():
+    world = make_empty_world()
     put_run(world, CHAIN[:5])
     put_run(world, CHAIN[5:], node=N2)
     return world
@@ -83,6 +92,99 @@ def test_skipping_untracked_chunks_changes_no_statistic():
             locate(control, names, chain=True)
         locate(world, names, chain=True)
         assert world.state.usage == control.state.usage
+
+
+def make_irregular_world(rng):
+    """Return a directory with runs of any length, single chunks, heads and holes."""
+    world = make_empty_world()
+    names = CHAIN + "KLMN"
+    while names:
+        length = rng.randint(1, 6)
+        piece, names = names[:length], names[length:]
+        if len(piece) > 1:
+            put_run(world, piece, node=rng.choice([N1, N2]))
+        elif rng.random() < 0.7:
+            world.put(piece)
+    if rng.random() < 0.4 and (head := locate(world, "ABX", chain=True).head):
+        copy = world.execute(commands.Create(head.spec, N1, pin=False, head_of=head.run)).copy
+        world.report_write_verified(copy)
+    if rng.random() < 0.3:
+        world.knows_runs = False
+        if hasattr(created := world.execute(commands.Create(make_spec("I"), N1)), "copy"):
+            world.report_write_verified(created.copy)
+        world.knows_runs = True
+    return world
+
+
+def draw_irregular_names(rng):
+    """Return a part of the chain with a few gaps, repetitions, swaps and unknown chunks."""
+    names = list((CHAIN + "KLMN")[rng.choice([0, 0, 1, 3]) : rng.randint(5, 14)])
+    for _ in range(rng.randrange(3)):
+        at = rng.randrange(len(names))
+        pair = names[at : at + 2]
+        edits = pair[1:] or pair, pair[::-1], [rng.choice(CHAIN + "X"), *pair[1:]], [*pair, *pair]
+        names[at : at + 2] = rng.choice(edits)
+    return names
+
+
+def list_chunk_routes(routes):
+    """Return where each chunk is, and its size."""
+    return [
+        (
+            route.copy,
+            route.first_block + at * route.blocks // route.chunks,
+            route.size_bytes // route.chunks,
+        )
+        for route in routes
+        for at in range(route.chunks)
+    ]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_lookup_of_any_list_equals_those_of_its_chunks(seed):
+    rng = Random(seed)
+    world = make_irregular_world(rng)
+    alone = {name: locate(world, name).routes for name in CHAIN + "KLMNX"}
+    for _ in range(15):
+        names = draw_irregular_names(rng)
+        prefix = rng.random() < 0.3
+        found = list(takewhile(alone.get, names)) if prefix else names
+        answer = locate(world, names, by_run=rng.random() < 0.8, prefix=prefix)
+        expected = [route for name in found for route in alone[name]]
+        assert list_chunk_routes(answer.routes) == list_chunk_routes(expected), names
+        assert b"".join(route.manifest for route in answer.routes) == b"".join(
+            route.manifest for route in expected
+        )
+        if not prefix:
+            missing = [group_id_of(name) for name in names if not alone[name]]
+            assert [each.group for each in answer.missing] == missing
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_abridged_lookup_is_the_same_use_as_the_whole(seed):
+    control, world = (make_irregular_world(Random(seed)) for _ in range(2))
+    rng = Random(seed)
+    for _ in range(6):
+        whole = (CHAIN + "KLMN")[: rng.randint(2, 14)] + rng.choice(["", "X"])
+        usable = locate(world, whole, prefix=True, touch=False).routes
+        omitted = {
+            at
+            for at in range(1, min(len(usable), rng.randint(2, 14)) - 1)
+            if usable[at].run and usable[at].copy == usable[at + 1].copy and rng.random() < 0.8
+        }
+        named = [name for at, name in enumerate(whole) if at not in omitted]
+        answer = locate_abridged(world, named, len(omitted), by_run=rng.random() < 0.5)
+        assert answer.head == locate(control, whole, chain=True).head
+        assert world.state.usage == control.state.usage
+
+
+def test_route_to_a_chunk_keeps_every_other_field():
+    """`narrow_route` lists the fields, because `evolve` is slower."""
+    run = make_create("ABCD").spec
+    fields = {field.name: object() for field in attrs.fields(Route)} | {"size_bytes": 4}
+    narrowed = attrs.asdict(narrow_route(Route(**fields), run, run.members[1]), recurse=False)
+    changed = {name for name, value in narrowed.items() if value is not fields[name]}
+    assert changed == {"group", "manifest", "blocks", "size_bytes", "run", "first_block"}
 
 
 def test_lookup_consults_the_index_once_per_run():
