@@ -1,5 +1,6 @@
 """A prompt's lookup on a real cache. `tests/engines` runs it under vLLM's scheduler."""
 
+from collections import defaultdict
 from concurrent.futures import Future
 from contextlib import closing
 from random import Random
@@ -98,36 +99,64 @@ def test_hit_is_not_shared_with_another_adapter(cache, shared):
     assert earlier.hit_tokens == 8
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_lookup_that_omits_a_held_prefix_equals_a_whole_one(cache, shared, seed):
-    """Runs are evicted, and stored again in other lengths, so that the hints become outdated."""
-    rng = Random(seed)
-    prompt = [b"chunk %d" % number for number in range(14)]
-    keys = list(map(TEMPLATE.make_key, prompt))
+def store_missing_runs(cache, keys, rng):
+    start = cache.find_prefix(keys)
+    end = rng.choice([len(keys), rng.randint(start, len(keys))])
+    chunks = [[b"KV"] * key.blocks for key in keys[start:end]]
+    cache.store_chain(keys[:end], chunks, start=start, run=rng.randint(2, 6))
+
+
+def damage_a_run(cache, keys, rng):
+    """Evict a run, and perhaps store only its end again."""
+    at = rng.randrange(len(keys))
+    if not cache.locate([keys[at]], touch=False).routes:
+        return
+    members = cache.describe(keys[at]).spec.chunks
+    cache.evict_cache(keys[at], wait=True)
+    cache.await_gone(keys[at])
+    end = list(map(group_id, keys)).index(members[-1]) + 1
+    start = end - rng.randrange(len(members))
+    chunks = [[b"KV"] * key.blocks for key in keys[start:end]]
+    cache.store_chain(keys[:end], chunks, start=start, run=6)
+
+
+@pytest.mark.parametrize(("blocks", "shards"), [(1, 1), (1, 2), (3, 1), (4, 2)])
+def test_lookup_that_omits_a_held_prefix_equals_a_whole_one(monkeypatch, blocks, shards):
+    """Each shard has runs of its own. They change, so that the hints become outdated."""
+    rng = Random(blocks + shards)
+    template = evolve(TEMPLATE, blocks=blocks)
+    prompt = [b"chunk %d" % number for number in range(10)]
+    chains = [[template.make_key(chunk, shard) for chunk in prompt] for shard in range(shards)]
     abridged_lookups = 0
-    for _ in range(12):
-        start = cache.find_prefix(keys)
-        end = rng.choice([len(keys), rng.randint(start, len(keys))])
-        cache.store_chain(
-            keys[:end], [[each] for each in prompt[start:end]], start=start, run=rng.randint(2, 6)
-        )
-        for _ in range(2):
-            length = rng.choice([len(prompt), rng.randint(2, len(prompt))])
-            sequences = [ChunkSequence(prompt[:length], 1)]
-            lookup = Lookup(shared, "request", TEMPLATE, sequences, length, is_first=True)
-            lookup.omit_held_prefix(rng.randint(length // 2, length))
-            lookup.run()
-            lookup.stop_sharing()
-            lookup.release_pins()
-            found = {each.group for each in cache.locate(keys, prefix=False, touch=False).routes}
-            cached = [prompt[at] for at in range(length) if group_id(keys[at]) in found]
-            assert lookup.hit_tokens == cache.find_prefix(keys[:length])
-            assert list(lookup.find_cached_shards(prompt[:length])) == cached
-            abridged_lookups += len(lookup.answers) < length
-        wait_until(lambda: not cache.status().holds, "the pins are released")
-        if group_id(victim := rng.choice(keys)) in found and rng.random() < 0.6:
-            cache.evict_cache(victim, wait=True)
-            cache.await_gone(victim)
+    monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
+
+    def check_lookup():
+        length = rng.choice([len(prompt), rng.randint(2, len(prompt))])
+        sequences = [ChunkSequence(prompt[:length], 1)]
+        lookup = Lookup(answers, "request", template, sequences, length, is_first=True)
+        lookup.omit_held_prefix(rng.choice([length, rng.randint(0, length)]))
+        lookup.run()
+        lookup.stop_sharing()
+        cached = defaultdict(list)
+        for shard, keys in enumerate(chains):
+            for chunk, key in zip(prompt[:length], keys, strict=False):
+                if cache.locate([key], touch=False).routes:
+                    cached[chunk].append(shard)
+        found = lookup.find_cached_shards(prompt[:length])
+        assert {chunk: list(numbers) for chunk, numbers in found.items()} == cached
+        assert lookup.hit_tokens == min(cache.find_prefix(keys[:length]) for keys in chains)
+        return len(lookup.answers) < length
+
+    with LocalCache("16MiB") as cache:
+        make_engines_connect_to_cache(cache, monkeypatch)
+        with closing(Chunks("the-endpoint", keep="0B")) as chunks:
+            answers = SharedAnswers(chunks, lambda _: range(shards))
+            for _ in range(10):
+                for keys in chains:
+                    store_missing_runs(cache, keys, rng)
+                abridged_lookups += check_lookup() + check_lookup()
+                damage_a_run(cache, rng.choice(chains), rng)
+                abridged_lookups += check_lookup()
     assert abridged_lookups
 
 

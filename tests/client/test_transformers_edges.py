@@ -13,6 +13,7 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 
 import pinfold
 from pinfold.engines.transformers import cached_call, costs, layers
+from pinfold.engines.transformers.transfers import Transfers
 from pinfold.loops.client.loop import ClientLoop
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
@@ -101,6 +102,34 @@ def test_drawn_batches_give_equal_logits(cache, monkeypatch, name):
         rows = [shared + draw_tokens(rest, 10 * number + row + 1) for row, rest in enumerate(rests)]
         options = {"do_sample": True, "num_return_sequences": 2} if rng.random() < 0.3 else {}
         hits += bool(ask(cached, *rows, tolerance=1e-4, **options).hit)
+    assert hits >= 4
+
+
+@pytest.mark.usefixtures("short_distances")
+@pytest.mark.parametrize(
+    ("name", "window"), [("Llama-3", 0), ("Gemma-3-1B", 7), ("Gemma-3-1B", 13), ("LFM3", 11)]
+)
+def test_drawn_conversations_give_equal_logits(cache, monkeypatch, name, window):
+    """Hits, prompts and replies end on either side of each boundary, and some loads stop early."""
+    rng = random.Random(window)
+    model = build_model(name, **({"sliding_window": window} if window else {}))
+    cached = make_prefix_cache(model, cache, chunk_tokens=CHUNK)
+    load = Transfers.load
+
+    def load_some(self, keys, buffers):
+        arriving = rng.choice([len(keys)] * 3 + [rng.randrange(len(keys))])
+        return load(self, keys[:arriving], buffers[:arriving])
+
+    monkeypatch.setattr(Transfers, "load", load_some)
+    hits = 0
+    for conversation in range(5):
+        tokens = []
+        for turn in range(4):
+            monkeypatch.setattr(costs, "SHORT_TOKENS", rng.choice([0, 1_000, 1_000]))
+            kept = rng.choice([len(tokens), rng.randint(0, len(tokens))])
+            prompt = tokens[:kept] + draw_tokens(rng.randint(1, 6), 10 * conversation + turn)
+            hit, tokens = ask(cached, prompt, reply=rng.randint(1, 9), tolerance=1e-4)
+            hits += bool(hit)
     assert hits >= 4
 
 

@@ -210,7 +210,7 @@ def test_purge_removes_a_copy_that_is_in_flight(fleet, engines, monkeypatch, bat
 COPY_STEPS = ("pin", "load", "store", "pin again")
 
 
-@pytest.mark.parametrize("event", ["failure", "purge", "eviction", "close"])
+@pytest.mark.parametrize("event", ["failure", "purge", "purge and failure", "eviction", "close"])
 @pytest.mark.parametrize("step", COPY_STEPS)
 def test_interrupted_copy_leaves_nothing_behind(fleet, engines, monkeypatch, step, event):
     """The prefix has three batches, and the event comes just before a step of the second."""
@@ -223,7 +223,7 @@ def test_interrupted_copy_leaves_nothing_behind(fleet, engines, monkeypatch, ste
     has_happened = Event()
 
     def interrupt(admin):
-        if event == "purge":
+        if "purge" in event:
             admin.purge(tenant=first.template.tenant)
             probe = [(first.template.make_key(b"probe"), [b"KV"])]
             wait_until(lambda: not any(store_batch(probe)), "the home cell accepts puts again")
@@ -234,13 +234,14 @@ def test_interrupted_copy_leaves_nothing_behind(fleet, engines, monkeypatch, ste
 
     def watch(function):
         def run(*arguments):
-            if next(steps) == COPY_STEPS.index(step):
-                has_happened.set()
-                if event == "failure":
-                    return [failure, failure]
-                with connect(fleet.endpoint, home="c1") as admin:
-                    interrupt(admin)
-            return function(*arguments)
+            if next(steps) != COPY_STEPS.index(step):
+                return function(*arguments)
+            has_happened.set()
+            with connect(fleet.endpoint, home="c1") as admin:
+                interrupt(admin)
+            results = function(*arguments)
+            # The step has had its effect, but its last response is lost.
+            return [*results[:-1], failure] if "failure" in event else results
 
         return run
 
@@ -253,7 +254,7 @@ def test_interrupted_copy_leaves_nothing_behind(fleet, engines, monkeypatch, ste
     wait_until(lambda: has_happened.is_set() and not second.chunks._is_copying, "the copy ends")
     for cell in fleet.cells.values():
         wait_until(lambda cell=cell: not fetch_status(cell.endpoint, 30_000, None).holds)
-    if event == "purge":
+    if "purge" in event:
         wait_until(lambda: count_copies(fleet, keys) == [0, 0], "both copies are purged")
     else:
         assert count_copies(fleet, keys[4:])[1] == 0, "the copy must stop"

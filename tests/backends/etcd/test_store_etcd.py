@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -221,18 +222,26 @@ def test_scan_split_into_key_ranges_returns_every_key(etcd_server, monkeypatch):
         assert [key for _, key, _ in store.scan()] == keys
 
 
-def test_standby_reads_a_store_for_longer_than_etcd_keeps_its_history(etcd_server, monkeypatch):
-    monkeypatch.setattr("pinfold.backends.metadata.etcd.STRETCH_RECORDS", 3)
+@pytest.mark.parametrize("seed", range(6))
+def test_standby_reads_a_store_for_longer_than_etcd_keeps_its_history(
+    etcd_server, monkeypatch, seed
+):
+    """Records change on both sides of the reading, and stay in the journal for any time."""
+    rng = Random(seed)
+    merge_share = seed % 3 / 2
+    monkeypatch.setattr("pinfold.backends.metadata.etcd.STRETCH_RECORDS", rng.randint(1, 4))
     expected = {number: Small(0) for number in range(20)}
     revisions = []
 
     def change_records_and_compact():
         step = len(revisions) + 1
         revisions.append(leader.etcd.read_prefix_snapshot(b"c/").revision)
-        changes = {step: Small(step), 20 - step: None, 10: Small(step)}
+        changes = {
+            key: rng.choice([Small(step), Small(step), None]) for key in rng.sample(range(22), 2)
+        }
         expected.update(changes)
         leader.commit([("small", *change) for change in changes.items()])
-        if step % 2:
+        if rng.random() < merge_share:
             merge_journal_now(leader)
         leader.etcd.call_with_retry("Compact", 60, revision=revisions[-1])
 

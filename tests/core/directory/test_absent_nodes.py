@@ -1,5 +1,7 @@
 """What drains and purges do about nodes that are down, across terms."""
 
+from itertools import permutations
+
 import pytest
 
 from pinfold.core.commands import Await, Drain, DrainRuns, Purge
@@ -98,6 +100,33 @@ def test_drain_has_not_finished_without_a_clean_inventory(has_reported):
     fail_over(cell, N2)
     cell.expire_node_lease(N1)
     assert cell.state.nodes[N1].is_missing
+
+
+@pytest.mark.parametrize(
+    "steps", list(permutations(["restart", "drain", "failover"])), ids=" ".join
+)
+@pytest.mark.parametrize("tiers", [MEMORY, WITH_DISK], ids=["without disk", "with disk"])
+def test_drain_finishes_only_if_the_node_has_shown_its_disk(steps, tiers):
+    cell = make_cell()
+    has_disk = True
+    was_seen_empty = is_drained = False
+    for step in steps:
+        if step == "restart":
+            start_node(cell, N1, tiers)
+            has_disk = tiers is WITH_DISK
+        elif step == "drain":
+            cell.execute(Drain(N1))
+            is_drained = True
+        else:
+            fail_over(cell, N2)
+            start_node(cell, N1, WITH_DISK if has_disk else MEMORY)
+        cell.tick()
+        was_seen_empty |= is_drained and has_disk
+    fail_over(cell, N2)  # so only the node's record shows the result
+    cell.expire_node_lease(N1)
+    if has_disk or not was_seen_empty:
+        assert cell.state.nodes[N1].is_missing != was_seen_empty
+        assert purge(cell, FORGET_MS + 3_000) == (() if was_seen_empty else (N1,))
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
