@@ -101,9 +101,9 @@ def test_hit_is_not_shared_with_another_adapter(cache, shared):
 
 def store_missing_runs(cache, keys, rng):
     start = cache.find_prefix(keys)
-    end = rng.choice([len(keys), rng.randint(start, len(keys))])
+    end = min(len(keys), start + rng.randint(0, 40))
     chunks = [[b"KV"] * key.blocks for key in keys[start:end]]
-    cache.store_chain(keys[:end], chunks, start=start, run=rng.randint(2, 6))
+    cache.store_chain(keys[:end], chunks, start=start, run=rng.randint(3, 6))
 
 
 def damage_a_run(cache, keys, rng):
@@ -120,21 +120,19 @@ def damage_a_run(cache, keys, rng):
     cache.store_chain(keys[:end], chunks, start=start, run=6)
 
 
-@pytest.mark.parametrize(("blocks", "shards"), [(1, 1), (1, 2), (3, 1), (4, 2)])
+@pytest.mark.parametrize(("blocks", "shards"), [(1, 1), (1, 2), (3, 1), (8, 1), (8, 2)])
 def test_lookup_that_omits_a_held_prefix_equals_a_whole_one(monkeypatch, blocks, shards):
     """Each shard has runs of its own. They change, so that the hints become outdated."""
     rng = Random(blocks + shards)
-    template = evolve(TEMPLATE, blocks=blocks)
     prompt = [b"chunk %d" % number for number in range(10)]
-    chains = [[template.make_key(chunk, shard) for chunk in prompt] for shard in range(shards)]
     abridged_lookups = 0
     monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
 
-    def check_lookup():
-        length = rng.choice([len(prompt), rng.randint(2, len(prompt))])
+    def check_lookup(template, chains):
+        length = min(len(prompt), rng.randint(2, 40))
         sequences = [ChunkSequence(prompt[:length], 1)]
         lookup = Lookup(answers, "request", template, sequences, length, is_first=True)
-        lookup.omit_held_prefix(rng.choice([length, rng.randint(0, length)]))
+        lookup.omit_held_prefix(min(length, rng.randint(0, 40)))
         lookup.run()
         lookup.stop_sharing()
         cached = defaultdict(list)
@@ -151,12 +149,16 @@ def test_lookup_that_omits_a_held_prefix_equals_a_whole_one(monkeypatch, blocks,
         make_engines_connect_to_cache(cache, monkeypatch)
         with closing(Chunks("the-endpoint", keep="0B")) as chunks:
             answers = SharedAnswers(chunks, lambda _: range(shards))
-            for _ in range(10):
+            for number in range(12):
+                template = evolve(TEMPLATE, blocks=blocks, adapter=f"+{number // 2}")
+                chains = [
+                    [template.make_key(chunk, shard) for chunk in prompt] for shard in range(shards)
+                ]
                 for keys in chains:
                     store_missing_runs(cache, keys, rng)
-                abridged_lookups += check_lookup() + check_lookup()
+                abridged_lookups += check_lookup(template, chains)
                 damage_a_run(cache, rng.choice(chains), rng)
-                abridged_lookups += check_lookup()
+                abridged_lookups += check_lookup(template, chains)
     assert abridged_lookups
 
 
