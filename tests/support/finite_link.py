@@ -54,13 +54,15 @@ class Network:
         self.machines = {"directory": directory}
         self._apply("directory", directory.start(0))
         for name in nodes:
-            tiers = (TierRoom(Tier.DRAM, 1 << 30),)
-            self.machines[name] = Node(
-                NodeConfig(name, name, ("directory",), tiers, group_slots=0), name
-            )
-            self._storage[name] = InlineExecutor.without_payloads([Tier.DRAM])
-            self._step(name, Tick())
+            self.restart_node(name)
         self.advance(5_000)
+
+    def restart_node(self, name):
+        tiers = (TierRoom(Tier.DRAM, 1 << 30),)
+        config = NodeConfig(name, name, ("directory",), tiers, group_slots=0)
+        self.machines[name] = Node(config, f"{name} at {self.now}")
+        self._storage[name] = InlineExecutor.without_payloads([Tier.DRAM])
+        self._step(name, Tick())
 
     def count_capacity(self, ms):
         """Return the pages that a link can carry in this time."""
