@@ -175,7 +175,7 @@ def check_absent_copy_gets_its_time(step: Step) -> None:
 
 @on_change()
 def check_former_owner_retires(step: Step) -> None:
-    """MOVE-2: an owner that is replaced retires, unless it is lost or promised copies need it."""
+    """MOVE-2, REPL-1: a replaced owner retires, unless it is lost or promised copies need it."""
     for old, new in step.updates:
         owner = find_owner(old.copies)
         successor = find_owner(new.copies)

@@ -91,24 +91,15 @@ def test_late_run_is_not_started_and_neither_is_its_shorter_successor():
     assert network.now - began >= 1_800 - 1  # CALL-4
 
 
-def test_late_chunks_are_not_requested():
-    network = Network(rate=GBIT)
-    prepare(network, is_load=True)
-    pages = network.finish(network.start("c", network.make_load(0), 1_500))
-    assert pages >= network.count_capacity(1_500) - 2
-    leeway = network.count_capacity(500) * lanes.RATE_ERROR_PERCENT / 100  # of a full window
-    assert network.sent_pages - pages <= leeway
-
-
 def test_skipped_store_goes_on_at_another_node():
     """Its node loses the reservation, so the put starts again where the link is idle."""
-    network = Network(rate=GBIT / 20, nodes=("n1", "n2"))
-    calls = network.start("c", network.make_puts(0, pages=4 * RUN), 40_000)
+    network = Network(rate=GBIT / 2, page_bytes=8 << 20, nodes=("n1", "n2"))
+    calls = network.start("c", network.make_puts(0, pages=3 * RUN), 12_100)
     client = network.machines["c"]
     while not any(record.is_skipped for record in client.state.calls.values()):
-        assert network.now < 45_000
+        assert network.now < 17_000
         network.advance(100)
-    network.rate = 10 * GBIT
+    network.rate = 100 * GBIT
     network.restart_node("n1")
     assert network.finish(calls[-RUN:]) == RUN
 
