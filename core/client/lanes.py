@@ -63,7 +63,8 @@ def is_too_late(
     if not lane.rate:
         return False
     sent_blocks = record.cursor % part_blocks
-    part_bytes = (part_blocks - sent_blocks) * record.route.size_bytes // record.route.blocks
+    block_bytes = record.route.size_bytes // max(1, record.route.blocks)
+    part_bytes = (part_blocks - sent_blocks) * block_bytes
     needed_ms = (lane.flight_bytes + part_bytes) // lane.rate
     spare_ms = record.deadline - now - needed_ms
     newest = state.calls[lane.queue[-1]]
