@@ -9,7 +9,8 @@ import pytest
 
 from tests.engines.helpers import ROOT, SLOW, require_engine
 
-pytestmark = require_engine("vllm")
+# Each of the inner tests has a timeout, and on a slow host their sum exceeds it.
+pytestmark = [*require_engine("vllm"), pytest.mark.timeout(0)]
 LATEST = os.environ.get("PINFOLD_LATEST_ENGINES")
 NEWEST = Path(LATEST or ROOT / "build" / "newest")
 MIDDLE = ROOT / "build" / "vllm-0.35.0"
