@@ -144,8 +144,9 @@ def can_be_interrupted() -> bool:
 def require_native_threads() -> None:
     """Refuse the patches of gevent and eventlet, under which a wait for a thread hangs."""
     gevent = sys.modules.get("gevent.monkey")
-    is_patched = gevent and any(map(gevent.is_module_patched, ("threading", "select", "queue")))
-    if is_patched or not hasattr(select, "poll"):
+    has_gevent = gevent and any(map(gevent.is_module_patched, ("threading", "select", "queue")))
+    has_eventlet = not hasattr(select, "poll")  # its patches remove this function
+    if has_gevent or has_eventlet:
         raise WorldError(
             "a connection or LocalCache needs native threads and polling, which gevent and "
             "eventlet replace: use thread or asyncio workers"

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from pinfold.core import commands
-from pinfold.core.answers import Route
+from pinfold.core.answers import Created, Exists, Route
 from pinfold.core.directory import invariants
 from pinfold.core.directory.policy.reuse_model import ReuseModel
 from pinfold.core.errors import InvariantViolation
@@ -110,8 +110,10 @@ def make_irregular_world(rng):
         world.report_write_verified(copy)
     if rng.random() < 0.3:
         world.knows_runs = False
-        if hasattr(created := world.execute(commands.Create(make_spec("I"), N1)), "copy"):
-            world.report_write_verified(created.copy)
+        answer = world.execute(commands.Create(make_spec("I"), N1))
+        if not isinstance(answer, Exists):  # the chunk may be a single group already
+            assert isinstance(answer, Created)
+            world.report_write_verified(answer.copy)
         world.knows_runs = True
     return world
 
