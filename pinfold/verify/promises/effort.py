@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pinfold.core import commands, reports
 from pinfold.core.directory.state import Copy, DirectoryState
 from pinfold.core.events import Tick
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
@@ -175,14 +176,22 @@ def check_copies_become_absent_in_batches(step: Step) -> None:
     """LIMIT-1: a step marks at most one batch of a failed node's copies as absent."""
     before, after = step.before, step.after
     if _has_written(step) and (before.nodes != after.nodes or before.membership.expiring_nodes):
-        for count in (_count_absent(after) - _count_absent(before)).values():
+        for count in _count_new_absences(step).values():
             require(
                 count <= step.config.housekeeping_items, "LIMIT-1", "{} copies lapse at once", count
             )
 
 
-def _count_absent(state: DirectoryState) -> Counter[NodeName]:
-    return Counter(copy.node for copies in state.copies.values() for copy in copies if copy.absent)
+def _count_new_absences(step: Step) -> Counter[NodeName]:
+    """Count the writes that only record an absence. Any other write of a sole copy does so too."""
+    return Counter(
+        later.node
+        for old, new in step.updates
+        if evolve(old.group, version=new.group.version) == new.group
+        for earlier, later in zip(old.copies, new.copies, strict=False)
+        if earlier.id == later.id and later.absent and not earlier.absent
+        if not step.after.nodes[later.node].alive
+    )
 
 
 @on_step()
