@@ -11,10 +11,11 @@ Guarantees:
 
 A slot is the unit of capacity. A block's slots need not be adjacent, so all free space is usable
 whatever the block sizes. Slots are identified by runs of `(first, count)`. Tiers that name files by
-copy ID count the same slots, so that one accounting invariant (CAP-1) holds for all tiers.
+copy ID only count their slots, so all their runs start at 0.
 
-Free slots are tracked in a paged bitmap. The allocator is an immutable value, so copies of the node
-state can share it, and allocators with the same free slots are equal regardless of their history.
+A slab's free slots are tracked in a paged bitmap. The allocator is an immutable value, so copies of
+the node state can share it, and allocators with the same free slots are equal regardless of their
+history.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class SlotPool:
 
     capacity: int
     free_bitmap: tuple[int, ...]
-    """The free-slot bitmap, one integer per page. Bit `i` is set if the page's slot `i` is free."""
+    """The free-slot bitmap, one integer per page, or () for a tier of files.
+
+    Bit `i` is set if the page's slot `i` is free.
+    """
     used: int = 0
     """The number of allocated slots, including quarantined ones (CAP-1: verified by
     `invariants.check_slot_counters`).
@@ -62,11 +66,13 @@ def slots_per_page(capacity: int) -> int:
     return PAGE_SLOTS << max(0, (capacity // PAGE_SLOTS**2).bit_length())
 
 
-def make_slot_pool(capacity: int) -> SlotPool:
+def make_slot_pool(capacity: int, *, slab: bool = True) -> SlotPool:
     """Return a slot pool in which all `capacity` slots are free.
 
     Untouched pages share one integer; otherwise the bitmap for a petabyte would need 30 GB.
     """
+    if not slab:
+        return SlotPool(capacity, ())
     size = slots_per_page(capacity)
     full_pages, remainder = divmod(capacity, size)
     return SlotPool(
@@ -85,6 +91,9 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
     """
     if count > pool.free_slots:
         return None
+    if count and not pool.free_bitmap:
+        counted = SlotPool(pool.capacity, (), pool.used + count, pool.quarantined, pool.spare)
+        return counted, ((0, count),)
     size = slots_per_page(pool.capacity)
     free = list(pool.free_bitmap)
     allocated: list[tuple[int, int]] = []
@@ -160,6 +169,10 @@ def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]
             raise InvariantViolation(
                 "USE-1", f"freed slots {first} to {first + length - 1} are not allocated slots"
             )
+    if not pool.free_bitmap:
+        if count_slots(runs) > pool.used:
+            raise InvariantViolation("USE-1", f"double free among slots {runs}")
+        return
     for page_index, bits in split_into_pages(runs, slots_per_page(pool.capacity)):
         if pool.free_bitmap[page_index] & bits:
             raise InvariantViolation("USE-1", f"double free among slots {runs}")

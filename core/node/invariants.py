@@ -96,7 +96,10 @@ def check_no_guarded_instance_is_released(state: NodeState, _config: NodeConfig)
 
 
 def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
-    """USE-1: check that each slot is exactly one of free, quarantined or in one instance."""
+    """USE-1: check that each slot is exactly one of free, quarantined or in one instance.
+
+    The slots of files have no addresses, so only their number is checked (CAP-1).
+    """
     taken = {tier: [0] * len(slots.free_bitmap) for tier, slots in state.slots.items()}
     users = [
         (copy.id, place.instance.tier, place.slots)
@@ -107,7 +110,7 @@ def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
         (copy, tier, slots) for copy, parts in state.quarantine.items() for tier, slots in parts
     ]
     for copy_id, tier, runs in users:
-        if not runs:
+        if not runs or not taken[tier]:
             continue
         for page, bits in split_into_pages(runs, slots_per_page(state.slots[tier].capacity)):
             _require(
@@ -117,6 +120,10 @@ def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
             )
             taken[tier][page] |= bits
     for tier, slots in state.slots.items():
+        if not slots.free_bitmap:
+            held = sum([count_slots(runs) for _, each, runs in users if each == tier])
+            _require(held == slots.used, "CAP-1", f"{tier.name}: used {slots.used}, {held} held")
+            continue
         for used, free, all_slots in zip(
             taken[tier], slots.free_bitmap, make_slot_pool(slots.capacity).free_bitmap, strict=True
         ):
@@ -127,12 +134,10 @@ def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
 def check_slot_counters(state: NodeState, _config: NodeConfig) -> None:
     """CAP-1: check each tier's `used` and `quarantined` counters against a recount."""
     for tier, slots in state.slots.items():
-        free = sum([page.bit_count() for page in slots.free_bitmap])
-        _require(
-            slots.used == slots.capacity - free,
-            "CAP-1",
-            f"{tier.name}: used {slots.used}, {free} free",
-        )
+        if slots.free_bitmap:
+            free = sum([page.bit_count() for page in slots.free_bitmap])
+            is_counted = slots.used == slots.capacity - free
+            _require(is_counted, "CAP-1", f"{tier.name}: used {slots.used}, {free} free")
         quarantined = sum(
             count_slots(runs)
             for parts in state.quarantine.values()

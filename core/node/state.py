@@ -603,7 +603,7 @@ def make_node_state(config: NodeConfig) -> NodeState:
     """Return the initial state of a node, with empty tiers and no registration."""
     return NodeState(
         links={shard: DirectoryLink(shard, peer) for shard, peer in enumerate(config.directories)},
-        slots={tier_config.tier: make_slot_pool(tier_config.slots) for tier_config in config.tiers},
+        slots={each.tier: make_slot_pool(each.slots, slab=each.slab) for each in config.tiers},
         lru={tier_config.tier: OrderedDict() for tier_config in config.tiers},
         spares={
             tier_config.tier: OrderedDict() for tier_config in config.tiers if not tier_config.slab

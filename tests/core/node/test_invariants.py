@@ -148,6 +148,7 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
         ("USE-1", "second user", put("quarantine", QUEUED, ((SSD, ((0, 1),)),))),
         ("USE-1", "free slot of SSD", edit("slots", SSD, free_bitmap=(0b111 << 4,))),
         ("CAP-1", "DRAM has leaked", drop("quarantine", C9)),
+        ("CAP-1", "SSD: used 4, 5 held", edit("slots", SSD, free_bitmap=(), used=4)),
     ],
     invariants.check_slot_counters: [
         ("CAP-1", "SSD: used 4, 2 free", edit("slots", SSD, used=4)),
