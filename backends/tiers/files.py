@@ -230,6 +230,10 @@ class Files:
             raise TierRefused(f"{name} is not a regular file")
         return status.st_size
 
+    def find_change_time_ns(self, name: str) -> int:
+        with self._translate_lookup_errors(f"checking {name}"):
+            return os.stat(self._path_of(name)).st_mtime_ns
+
     def exists(self, name: str) -> bool:
         return os.path.lexists(self._path_of(name))
 

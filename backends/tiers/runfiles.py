@@ -28,6 +28,7 @@ from pinfold.backends.tier import TierError, TierIo
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
 from pinfold.backends.tiers.direct import DirectFiles, align_up
 from pinfold.backends.tiers.files import translate_os_errors
+from pinfold.backends.tiers.saved_index import INDEX_NAME
 from pinfold.core.split_tables import SplitTable
 from pinfold.system.file_calls import call_fallocate as _fallocate
 
@@ -122,7 +123,7 @@ class PackedFiles(DirectFiles):
         for entry in super().names():
             if link := parse_hard_link_name(entry):
                 self._extents[link.block_file] = link.extent
-            elif _OPEN_RUN.fullmatch(entry):
+            elif _OPEN_RUN.fullmatch(entry) and entry != INDEX_NAME:  # the tier reads it first
                 with suppress(TierError):
                     super().remove(entry)
         links = defaultdict[int, list[Extent]](list)
@@ -185,6 +186,9 @@ class PackedFiles(DirectFiles):
             if extent is None
             else max(0, min(extent.length, super().size(extent.file) - extent.offset))
         )
+
+    def find_change_time_ns(self, name: str) -> int:
+        return super().find_change_time_ns(self._get_backing_file(name))
 
     def exists(self, name: str) -> bool:
         return super().exists(self._get_backing_file(name))

@@ -12,11 +12,12 @@ from typing import Final
 
 from attrs import evolve
 
-from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused
+from pinfold.backends.tier import Found, ScanReport, TierError, TierFull, TierIo, TierRefused
 from pinfold.backends.tiers.blockfile import BlockFileHeader
-from pinfold.backends.tiers.files import Files
+from pinfold.backends.tiers.files import Files, translate_os_errors
 from pinfold.backends.tiers.filetier import FileTier, parse_file_name, published_file_name
 from pinfold.backends.tiers.runfiles import PackedFiles
+from pinfold.backends.tiers.saved_index import INDEX_NAME, SavedIndex, read_index, write_index
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
@@ -56,19 +57,64 @@ class SsdTier(FileTier):
         """The total size of all copies' files, including damaged and unpublished ones."""
         self._sizes: MutableMapping[CopyId, int] = SplitTable({})
         self._headers: MutableMapping[CopyId, BlockFileHeader] = SplitTable({})
+        self._published: MutableMapping[CopyId, Found] = SplitTable({})
+        """The files that `save_index` lists. They share their specs with the node's state."""
         self._removed: list[str] = []
+        self._saved_headers: dict[CopyId, Found] = {}
         self._files.lock(LOCK_NAME)
         try:
+            self._index = read_index(self._files.directory)
+            with suppress(TierError):  # a purge tries again
+                self._remove_index()
             self._recover_files()
         except BaseException:
             self.close()
             raise
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
-        report = super().scan(verify_bytes=verify_bytes)
+        if self._index.data and not verify_bytes:
+            self._saved_headers = self._index.decode(self._files.marked())
+        try:
+            report = super().scan(verify_bytes=verify_bytes)
+        finally:
+            self._index = SavedIndex()
+            self._saved_headers = {}
         removed = tuple(self._removed)
         self._removed = []
         return evolve(report, removed=removed)
+
+    def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
+        found = self._find_in_index(copy) or super().find(copy, verify_bytes=verify_bytes)
+        self._note_published(found)
+        return found
+
+    def _find_in_index(self, copy: CopyId) -> Found | None:
+        found = self._saved_headers.get(copy)
+        if found is None:
+            return None
+        changed_ns = self._files.find_change_time_ns(published_file_name(copy))
+        return found if changed_ns <= self._index.saved_ns else None
+
+    def save_index(self) -> None:
+        """Save the headers for the next scan. Call it last, and `close` afterwards.
+
+        Raises a `TierError`, which costs only time.
+        """
+        self._check_open()
+        with self._lock:
+            files = list(self._published.values())
+        if files and self._files.owner:
+            self._files.vouch()
+            with translate_os_errors("saving the index"):
+                write_index(self._files.directory, self._files.owner, files)
+
+    def erase_freed(self) -> None:
+        self._remove_index()
+        super().erase_freed()
+
+    def _remove_index(self) -> None:
+        if self._files.exists(INDEX_NAME):
+            self._files.remove(INDEX_NAME)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=marked, used=used)
@@ -165,10 +211,17 @@ class SsdTier(FileTier):
         with self._lock:
             self.used_bytes -= self._sizes.pop(copy, 0)
             self._headers.pop(copy, None)
+            self._published.pop(copy, None)
 
     def _on_published(self, header: BlockFileHeader) -> None:
         with self._lock:
             self._headers[header.copy] = header
+        self._note_published(Found(header.copy, header.spec, header.manifest, header.checksums))
+
+    def _note_published(self, found: Found) -> None:
+        with self._lock:
+            if found.copy in self._sizes:  # it may have been released since it was read
+                self._published[found.copy] = found
 
     def _get_header(self, copy: CopyId) -> BlockFileHeader:
         header = self._headers.get(copy)

@@ -194,6 +194,10 @@ class FailureDetector:
         failing = self._machine.state.unreadable_since
         return Tier.SSD in failing and len(failing) > 3
 
+    @property
+    def is_disk_hung(self) -> bool:
+        return self._is_disk_hung
+
     def needs_hung_disk(self, request: requests.Read | requests.Write) -> bool:
         state = self._machine.state
         copy = state.copies.get(request.copy) if self._is_disk_hung else None

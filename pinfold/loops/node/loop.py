@@ -198,8 +198,8 @@ class NodeLoop:
     def _recover_disk(self, ssd: FolderTier) -> None:
         """Report the copies on disk to the state machine.
 
-        Only file headers are read. Reading all the data would take so long that the directory would
-        stop waiting for the node to return.
+        Only file headers are read, or after a clean stop their index. Reading all the data would
+        take so long that the directory would stop waiting for the node to return.
         """
         report = ssd.scan(verify_bytes=False)
         for found in report.found:
@@ -320,7 +320,18 @@ class NodeLoop:
             self.log.warning("groups not flushed to SSD are lost", count=unflushed)
         self.driver.hold(self.machine.end(self.now()))
         self.driver.flush()
+        self._save_index()
         return 0
+
+    def _save_index(self) -> None:
+        """Let the disk save its headers for the next start, unless it could hang."""
+        save = getattr(self._folders.get(self._name), "save_index", None)
+        if save is None or self._detector.is_disk_hung:
+            return
+        try:
+            save()
+        except TierError as error:
+            self.log.warning("index not saved: the next start reads every file", reason=str(error))
 
     def _log_fencing_reason(self) -> None:
         if self._incarnation:
