@@ -14,6 +14,7 @@ from attrs import define
 from pinfold.core.directory import invariants
 from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
+from pinfold.core.directory.records.readability import is_absent_now
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.ids import (
     AUTHORITATIVE,
@@ -69,7 +70,7 @@ def audit_recorded_copies(
         copy = find_copy(state.copies.get(group_id, NO_COPIES), copy_id)
         if (
             copy is None
-            or copy.absent
+            or is_absent_now(state, copy)
             or copy.role is INCOMING
             or copy.role is FREEING
             or copy_id in damaged
@@ -107,11 +108,12 @@ def find_unfinished_work(state: DirectoryState) -> Iterator[Finding]:
         if (group.state is not LOCAL and group.state is not REMOTE) or group.leaving:
             yield Finding("unsettled", "LIVE-1", f"group {group.id.hex()} is {group.state.name}")
         for copy in state.copies[group.id]:
-            if copy.absent or (copy.role is not AUTHORITATIVE and copy.role is not REPLICA):
+            is_absent = is_absent_now(state, copy)
+            if is_absent or (copy.role is not AUTHORITATIVE and copy.role is not REPLICA):
                 yield Finding(
                     "passing",
                     "LIVE-1",
-                    f"{copy.id} at {copy.node} is {'absent' if copy.absent else copy.role.name}",
+                    f"{copy.id} at {copy.node} is {'absent' if is_absent else copy.role.name}",
                 )
 
 

@@ -49,6 +49,7 @@ Init ==     \* every node is registered and has sent its first inventory; every 
             pins |-> [s \in Session |-> [c \in Copy |-> 0]], refs |-> [s \in Session |-> 0],
             open |-> [s \in Session |-> TRUE],
             alive |-> [n \in Node |-> TRUE], inc |-> [n \in Node |-> 1], boot |-> [n \in Node |-> 1],
+            unconfirmed |-> [n \in Node |-> 0],
             ready |-> [n \in Node |-> TRUE], num |-> [n \in Node |-> 0], ordered |-> [c \in Copy |-> 0],
             out |-> {}]
   /\ node = [n \in Node |-> [NewBoot(1) EXCEPT !.inc = 1, !.term = 1, !.reg = TRUE]]
@@ -87,7 +88,7 @@ Unref(s) == /\ dir.refs[s] > 0
 Evict == SomeSession /\ CanEvict(dir) /\ Free /\ Decide(EvictRule(dir))
 
 EvictWaiting == /\ SomeSession /\ dir.state \in Readable \cup {"WRITING"} /\ ~CanEvict(dir) /\ ~dir.leaving
-                /\ Free /\ Decide([dir EXCEPT !.leaving = TRUE])
+                /\ Free /\ Decide([Recorded(dir) EXCEPT !.leaving = TRUE])
 
 There(n) == {c \in Copy : /\ dir.list[c].role \notin {"GONE", "FREEING"}
                           /\ dir.list[c].node = n /\ c >= dir.created}
@@ -122,7 +123,8 @@ Expire(s) == dir.open[s] /\ Spend("close") /\ Decide(Housekeep(EndSession(dir, s
 
 Deadline(c) == dir.list[c].role = "INCOMING" /\ Free /\ Decide(Housekeep(dir, {c}))
 
-AbsentLimit(c) == dir.list[c].absent /\ Free /\ Decide(Housekeep(dir, {c}))
+AbsentLimit(c) == /\ dir.list[c].absent \/ (Absent(dir, c) /\ ~dir.alive[dir.list[c].node])
+                  /\ Free /\ Decide(Housekeep(dir, {c}))
 
 Lapse(n) == dir.alive[n] /\ Spend("lapse") /\ Decide(Housekeep(LapseRule(dir, n), {}))
 
@@ -186,19 +188,21 @@ FreeStrangers(d, m, c) ==
 HearInventory(m) ==
   /\ m.k = "inventory" /\ Current(m)
   /\ LET d == FreeStrangers(CompareFrom(dir, m, 1), m, 1)
-     IN Spend("hear") /\ Decide(IF m.term = dir.term THEN [d EXCEPT !.ready[m.n] = TRUE] ELSE d)
+     IN Spend("hear") /\ Decide(IF m.term = dir.term THEN [d EXCEPT !.ready[m.n] = TRUE, !.unconfirmed[m.n] = 0] ELSE d)
 
 HearRegister(m) ==
   /\ m.k = "register"
   /\ LET n == m.n
          Welcome(d) == [d EXCEPT !.out = @ \cup {[k |-> "registered", n |-> n, term |-> d.term, boot |-> m.boot,
                                                   inc |-> d.inc[n]]}]
+         stalled == dir.boot[n] = m.boot /\ dir.unconfirmed[n] = dir.inc[n]     \* this process had confirmed its copies
      IN IF dir.alive[n] /\ dir.boot[n] = m.boot THEN Free /\ Decide(Welcome(dir))
         ELSE IF dir.boot[n] # m.boot /\ (dir.alive[n] \/ m.over # dir.inc[n])  \* a new process must name the incarnation it replaces, which must have expired
         THEN Free /\ Decide([dir EXCEPT !.out = {[k |-> "taken", n |-> n, term |-> dir.term, boot |-> m.boot,
                                                  inc |-> dir.inc[n]]}])
         ELSE /\ Spend("register")
-             /\ Decide(Welcome([dir EXCEPT !.alive[n] = TRUE, !.inc[n] = @ + 1, !.boot[n] = m.boot, !.num[n] = 0]))
+             /\ Decide(Welcome([dir EXCEPT !.alive[n] = TRUE, !.inc[n] = @ + 1, !.boot[n] = m.boot, !.num[n] = 0,
+                                           !.unconfirmed[n] = IF stalled THEN 0 ELSE @]))
 
 HearHeartbeat(n, inc, term) ==
   IF dir.alive[n] /\ inc = dir.inc[n]
@@ -391,7 +395,7 @@ TypeOK ==
   /\ dir.out = {} /\ dir.born \in 0..MaxCopies /\ dir.target \in 0..dir.born
   /\ dir.pins \in [Session -> [Copy -> Nat]] /\ dir.refs \in [Session -> Nat] /\ dir.open \in [Session -> BOOLEAN]
   /\ dir.ordered \in [Copy -> Nat] /\ dir.num \in [Node -> Nat] /\ dir.inc \in [Node -> Nat] /\ dir.boot \in [Node -> Nat]
-  /\ dir.alive \in [Node -> BOOLEAN] /\ dir.ready \in [Node -> BOOLEAN]
+  /\ dir.alive \in [Node -> BOOLEAN] /\ dir.ready \in [Node -> BOOLEAN] /\ dir.unconfirmed \in [Node -> Nat]
   /\ dir.list \in [Copy -> [role : {"GONE", "INCOMING", "AUTHORITATIVE", "REPLICA", "RETIRING", "FREEING"},
                            node : Node \cup {None}, absent : BOOLEAN]]
   /\ \A c \in Copy : c > dir.born => ~Listed(dir, c)
@@ -410,9 +414,9 @@ MOVE1 ==        \* the group's state agrees with the roles of its copies
 
 SameBoot(n) == dir.alive[n] /\ dir.boot[n] = node[n].boot
 
-COPY2 ==        \* every copy that is recorded as readable or retiring is verified on its node
+COPY2 ==        \* every readable or retiring copy that is not absent is verified on its node
   \A c \in Copy : LET e == dir.list[c] IN
-    (e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~e.absent /\ SameBoot(e.node)) =>
+    (e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~Absent(dir, c) /\ SameBoot(e.node)) =>
       node[e.node].has[c].ph = "verified"
 
 HOLD1 == \A s \in Session : /\ ~dir.open[s] => dir.refs[s] = 0 /\ \A c \in Copy : dir.pins[s][c] = 0
@@ -441,7 +445,7 @@ COPY3 == [][\A c \in Copy : /\ dir.list[c].role = "FREEING" => dir'.list[c].role
 
 INV1 ==         \* a copy that is verified on a currently registered node stays in the record
   [][\A c \in Copy : LET e == dir.list[c] IN
-       (/\ e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~e.absent /\ SameBoot(e.node)
+       (/\ e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~Absent(dir, c) /\ SameBoot(e.node)
         /\ node[e.node].inc = dir.inc[e.node] /\ node[e.node].has[c].ph = "verified"
         /\ dir'.alive[e.node] /\ dir'.inc[e.node] = dir.inc[e.node]) => Listed(dir', c)]_vars
 

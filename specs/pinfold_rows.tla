@@ -6,7 +6,7 @@
 (* A directory state `d` has these fields:                                 *)
 (*   durable   term, state, reason, epoch, leaving, target, writer,        *)
 (*             created, born, list, pins, refs, open,                      *)
-(*             alive, inc, boot                                            *)
+(*             alive, inc, boot, unconfirmed                               *)
 (*   volatile  ready, num, ordered      (lost in a restart)                *)
 (*   out       the messages of the current step; {} between steps          *)
 (*                                                                         *)
@@ -29,23 +29,28 @@ Readable == {"LOCAL", "MIGRATING_OUT"}   \* group states that allow reads, given
 (* Queries on a directory state.                                           *)
 
 Listed(d, c) == d.list[c].role # "GONE"
-CanRead(d, c) == d.list[c].role \in {"AUTHORITATIVE", "REPLICA"} /\ ~d.list[c].absent
+Sole(d, c) == d.list[c].role = "AUTHORITATIVE" /\ \A e \in Copy \ {c} : ~Listed(d, e)
+Absent(d, c) ==         \* a sole copy is absent with its node, even if its own record does not show that
+  d.list[c].absent \/ (Sole(d, c) /\ LET n == d.list[c].node IN ~d.alive[n] \/ d.unconfirmed[n] # 0)
+Recorded(d) ==          \* every change of the record stores that absence
+  [d EXCEPT !.list = [c \in Copy |-> [@[c] EXCEPT !.absent = Absent(d, c)]]]
+CanRead(d, c) == d.list[c].role \in {"AUTHORITATIVE", "REPLICA"} /\ ~Absent(d, c)
 Pinned(d, c) == \E s \in Session : d.pins[s][c] > 0
 Referred(d) == \E s \in Session : d.refs[s] > 0
 Least(S) == IF S = {} THEN NoCopy ELSE CHOOSE c \in S : \A e \in S : c <= e
 Authority(d) == Least({c \in Copy : d.list[c].role = "AUTHORITATIVE"})
-AuthorityPresent(d) == Authority(d) # NoCopy /\ ~d.list[Authority(d)].absent
+AuthorityPresent(d) == Authority(d) # NoCopy /\ ~Absent(d, Authority(d))
 Spare(d, c) ==          \* a retiring copy that is intact and can be promoted again
   d.list[c].role = "RETIRING" /\ ~d.list[c].absent /\ c >= d.created /\ d.state \in Readable
 Kept(d, c) == Spare(d, c) /\ \A e \in Copy : ~CanRead(d, e)       \* the group has no readable copy
 Promotable(d, c) ==
   LET replicas == {e \in Copy \ {c} : d.list[e].role = "REPLICA" /\ ~d.list[e].absent}
       spares == {e \in Copy \ {c} : Spare(d, e)}
-      Absent(role) ==     \* a copy that can return is promoted if the group would otherwise be lost
+      Waiting(role) ==    \* a copy that can return is promoted if the group would otherwise be lost
         {e \in Copy \ {c} : /\ d.list[e].role = role /\ d.list[e].absent /\ e >= d.created
                             /\ d.state \in Readable /\ d.target \in {NoCopy, c}}
   IN Least(IF replicas # {} THEN replicas ELSE IF spares # {} THEN spares
-           ELSE IF Absent("REPLICA") # {} THEN Absent("REPLICA") ELSE Absent("RETIRING"))
+           ELSE IF Waiting("REPLICA") # {} THEN Waiting("REPLICA") ELSE Waiting("RETIRING"))
 Others(d, c) == {e \in Copy \ {c} : Listed(d, e)}
 Moving(d) == d.state = "MIGRATING_OUT"
 
@@ -117,7 +122,7 @@ EndState(rest) == IF rest = {} THEN "EVICTED" ELSE "EVICTING"
 
 CreateRule(d, s, n, pins) ==
   LET c == d.born + 1
-      cleared == IF d.state \in Readable THEN GivenUp(d) ELSE d
+      cleared == IF d.state \in Readable THEN GivenUp(Recorded(d)) ELSE d
       e == [Decided(cleared, "WRITING", "NONE", c) EXCEPT
               !.born = c, !.created = c, !.writer = s, !.leaving = FALSE,
               !.list[c] = [role |-> "INCOMING", node |-> n, absent |-> FALSE]]
@@ -200,8 +205,8 @@ CanEvict(d) ==
   /\ ~Referred(d)
 
 EvictRule(d) ==
-  LET stay == {c \in Copy : Listed(d, c) /\ (~d.list[c].absent \/ Pinned(d, c))}
-      e == Decided(d, EndState(stay), "EVICTED", NoCopy)
+  LET stay == {c \in Copy : Listed(d, c) /\ (~Absent(d, c) \/ Pinned(d, c))}
+      e == Decided(Recorded(d), EndState(stay), "EVICTED", NoCopy)
   IN Swap(d, [e EXCEPT !.list = [c \in Copy |->
        CASE ~Listed(d, c) \/ c \notin stay -> Away
          [] c \in stay /\ Pinned(d, c) -> [@[c] EXCEPT !.role = "RETIRING"]
@@ -214,6 +219,8 @@ EndSession(d, s) ==
 ----------------------------------------------------------------------------
 (* Transitions of node lease expiry and rejoining.                         *)
 
+Idle(d, c) == Sole(d, c) /\ ~Pinned(d, c) /\ ~Referred(d) /\ ~d.leaving     \* a lease's expiry skips this copy
+
 RECURSIVE LapseCopies(_, _, _)
 LapseCopies(d, n, c) ==
   IF c > MaxCopies THEN d
@@ -222,9 +229,11 @@ LapseCopies(d, n, c) ==
     ELSE LET e == [d EXCEPT !.ordered[c] = 0] IN
       CASE d.list[c].role = "INCOMING" -> EndedRule(e, c, TRUE)
         [] d.list[c].role = "FREEING" -> GoneRule(e, c)
-        [] OTHER -> [e EXCEPT !.list[c].absent = TRUE], n, c + 1)
+        [] OTHER -> IF Idle(d, c) THEN e ELSE [e EXCEPT !.list[c].absent = TRUE], n, c + 1)
 
-LapseRule(d, n) == LapseCopies([d EXCEPT !.alive[n] = FALSE, !.ready[n] = FALSE, !.num[n] = 0], n, 1)
+LapseRule(d, n) ==
+  LET since == IF d.unconfirmed[n] = 0 /\ \E c \in Copy : d.list[c].node = n THEN d.inc[n] ELSE d.unconfirmed[n]
+  IN LapseCopies([d EXCEPT !.alive[n] = FALSE, !.ready[n] = FALSE, !.num[n] = 0, !.unconfirmed[n] = since], n, 1)
 
 ReturnRule(d, c) ==          \* a rejoined node reports the absent copy as verified
   [d EXCEPT !.list[c].absent = FALSE, !.epoch = IF d.list[c].role = "AUTHORITATIVE" THEN @ + 1 ELSE @]
@@ -238,7 +247,7 @@ RECURSIVE TimedCopies(_, _, _), RetiredCopies(_, _)
 TimedCopies(d, causes, c) ==
   IF c > MaxCopies THEN d
   ELSE TimedCopies(
-    IF c \in causes /\ d.list[c].absent THEN GoneRule(d, c)
+    IF c \in causes /\ Absent(d, c) THEN GoneRule(d, c)
     ELSE IF c \in causes /\ d.list[c].role = "INCOMING" THEN EndedRule(d, c, FALSE)
     ELSE d, causes, c + 1)
 RetiredCopies(d, c) ==

@@ -43,6 +43,8 @@ class StepContext:
     """The names of nodes and stores that lost their last copy in this step, and the IDs of purges
     that completed. The end of the step responds to the clients that wait for them.
     """
+    wakes_all: bool = field(default=False, init=False)
+    """Whether copies may have become absent or readable without a change of their records."""
     revision: int = 0
     tenant: str = ""
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""

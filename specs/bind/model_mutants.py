@@ -85,6 +85,14 @@ MODEL_MUTANTS = (
         ("Safe",),
     ),
     ModelMutant(
+        "a new process's copy is trusted before its inventory (COPY-2)",
+        "pinfold_rows",
+        "~d.alive[n] \\/ d.unconfirmed[n] # 0",
+        "~d.alive[n]",
+        SLICES["boots"],
+        ("Safe",),
+    ),
+    ModelMutant(
         "an eviction frees a pinned copy",
         "pinfold_rows",
         '[] c \\in stay /\\ Pinned(d, c) -> [@[c] EXCEPT !.role = "RETIRING"]\n',

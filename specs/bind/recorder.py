@@ -218,10 +218,12 @@ class RecordedCluster(EmbeddedCluster):
             if due <= clock
         ]
         nodes = [int(name[1:]) for name, due in state.leases.node_due.items() if due <= clock]
+        overdue = [name for name, due in state.membership.absence_due.items() if due <= clock]
         copies = [
             self._world.copy_ids.index(copy.id) + 1
             for copy in state.copies.get(SPEC.group, ())
-            if copy.due and copy.due <= clock and (copy.absent or copy.role is Role.INCOMING)
+            if copy.node in overdue
+            or (0 < copy.due <= clock and (copy.absent or copy.role is Role.INCOMING))
         ]
         return tuple(sorted(sessions)), tuple(sorted(nodes)), tuple(sorted(copies))
 

@@ -243,6 +243,15 @@ class StepGenerator:
                         world, Tick(), lambda d, i=copy.id: expire_copy_timer(d, i)
                     ),
                 )
+            elif copy.node in state.membership.absence_due:  # its record does not show the absence
+                yield (
+                    "AbsentLimit",
+                    self._step_directory(
+                        world,
+                        Tick(),
+                        lambda d, i=copy.node: d.membership.absence_due.update({i: NOW}),
+                    ),
+                )
         for node in state.nodes.values():
             if node.alive and has_action_budget(world, "lapse"):
                 yield (

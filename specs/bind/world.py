@@ -203,6 +203,12 @@ class Projection:
                 [world.incarnations[n].index(node.incarnation) + 1 for n, node in enumerate(nodes)]
             ),
             boot=tuple([int(node.boot.rpartition("-")[2]) for node in nodes]),
+            unconfirmed=tuple(
+                [
+                    node.unconfirmed and self._incarnation_number(world, n, node.unconfirmed)
+                    for n, node in enumerate(nodes, 1)
+                ]
+            ),
             ready=tuple(
                 [
                     name in state.membership.links and state.membership.links[name].ready

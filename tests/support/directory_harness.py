@@ -452,6 +452,11 @@ class DirectoryHarness:
             listed for listed in self.state.copies[self.state.group_of[copy]] if listed.id == copy
         )
 
+    def is_absent(self, copy: CopyId) -> bool:
+        """Return whether `Describe` shows a copy as absent."""
+        described = self.run_query(commands.Describe(CLIENT, "absent", self.state.group_of[copy]))
+        return next(line.absent for line in described.copies if line.copy == copy)
+
     def role_of(self, copy: CopyId) -> Role | None:
         """Return a copy's role, or None if no record lists the copy."""
         return self.get_copy(copy).role if copy in self.state.group_of else None

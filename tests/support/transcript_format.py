@@ -233,6 +233,7 @@ class TranscriptFormatter:
             return f"session {self.sessions.get(record.id, record.id)}"
         if isinstance(record, Node):
             expired = "" if record.alive else " lapsed"
+            expired += " unconfirmed" if record.unconfirmed else ""
             return (
                 f"node {record.name} "
                 f"i{record.incarnation}{expired}{' draining' if record.draining else ''}"

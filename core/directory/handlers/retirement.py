@@ -11,15 +11,18 @@ from pinfold.core import effects
 from pinfold.core.answers import DrainAccepted, ItemAnswer
 from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers.membership import NO_BOOT, RECORDED_ADDRESS
-from pinfold.core.directory.records import absence, capacity, migration
+from pinfold.core.directory.handlers.membership import NO_BOOT, RECORDED_ADDRESS, drop_next_copies
+from pinfold.core.directory.records import absence, capacity
 from pinfold.core.directory.records.absence import FORGOTTEN
-from pinfold.core.directory.records.indexes import list_copies_after
-from pinfold.core.directory.records.ledger import find_copy
-from pinfold.core.directory.state import SELF_KEY, Node, is_post_restore_inventory_pending
+from pinfold.core.directory.state import (
+    SELF_KEY,
+    Node,
+    NodePhase,
+    is_post_restore_inventory_pending,
+)
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, NodeName, Reason
+from pinfold.core.ids import NodeName
 
 ABANDONED_MAX: Final = 1_000
 """How many forgotten nodes purges still name. Hosts with new names would add up without end."""
@@ -89,10 +92,7 @@ def forget_node(ctx: StepContext, name: NodeName) -> None:
         if restore := state.restored.get(SELF_KEY):  # its data must not be adopted if it returns
             state.restored[name] = restore
             ctx.persist.append((effects.RESTORED, name, restore))
-    for copy_id in list_copies_after(state, name, NO_COPY, ctx.config.housekeeping_items):
-        group_id = state.group_of.get(copy_id)
-        if group_id and (copy := find_copy(state.copies[group_id], copy_id)):
-            migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
+    drop_next_copies(ctx, name)
 
 
 def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
@@ -105,7 +105,7 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
     if node is None and is_marked and body.on:
         # Purges wait for or name a node of which only the mark is left.
         node = Node(body.node, RECORDED_ADDRESS, NO_BOOT, ctx.revision, 0, (), alive=False)
-    if node is None or node.boot == FORGOTTEN:
+    if node is None or node.phase is NodePhase.FORGETTING:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
     if body.forget and (node.alive or not body.on):
         remedy = "only a stopped node can be forgotten: stop it, and wait until its lease has ended"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.state import (
     SELF_KEY,
@@ -11,10 +9,8 @@ from pinfold.core.directory.state import (
     Node,
     is_post_restore_inventory_pending,
 )
+from pinfold.core.directory.state.records import FORGOTTEN as FORGOTTEN
 from pinfold.core.ids import NodeName, Tier
-
-FORGOTTEN: Final = "forgotten"
-"""The boot ID recorded for a node that is being retired for good."""
 
 
 def is_abandoned(state: DirectoryState, name: NodeName) -> bool:

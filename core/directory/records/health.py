@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.records.readability import is_readable_now
 from pinfold.core.directory.state import Copy, DirectoryState
 from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.reports import Part, Symptom
@@ -99,7 +99,8 @@ def can_load(state: DirectoryState, location: NodeName, tier: Tier) -> bool:
 
 
 def can_load_copy(state: DirectoryState, copy: Copy) -> bool:
-    return is_readable(copy) and can_load(state, copy.node, state.hints.get(copy.id, copy.tier))
+    tier = state.hints.get(copy.id, copy.tier)
+    return is_readable_now(state, copy) and can_load(state, copy.node, tier)
 
 
 def list_nodes_unable_to_reach_source(

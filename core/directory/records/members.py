@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from pinfold.core.commands import Spec
 from pinfold.core.directory.records import health
+from pinfold.core.directory.records.readability import list_readable_copies
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
@@ -74,12 +75,14 @@ def find_chain_group(state: DirectoryState, chunk: GroupId) -> GroupId:
     if chunk not in state.runs_of:
         return chunk
     groups = list_groups_with_chunk(state, chunk)
-    return groups[0] if len(groups) == 1 else min([_rank(state, each) for each in groups])[-1]
+    if len(groups) == 1:
+        return groups[0]
+    ranks = [_rank(state, each, any(map(is_readable, state.copies[each]))) for each in groups]
+    return min(ranks)[-1]
 
 
-def _rank(state: DirectoryState, group_id: GroupId) -> tuple[int, int, GroupId]:
+def _rank(state: DirectoryState, group_id: GroupId, has_data: bool) -> tuple[int, int, GroupId]:
     group = state.groups[group_id]
-    has_data = any(map(is_readable, state.copies[group_id]))
     return -1 if has_data else group.state, len(group.spec.members), group_id
 
 
@@ -97,7 +100,9 @@ def resolve_chunk(state: DirectoryState, chunk: GroupId, copy: CopyId = NO_COPY)
         return state.group_of[copy]
     loadable = [each for each in groups if can_load_group(state, each)]
     staying = [each for each in loadable if not state.groups[each].leaving]
-    return min([_rank(state, each) for each in staying or loadable or groups])[-1]
+    candidates = staying or loadable or groups
+    ranks = [_rank(state, each, bool(list_readable_copies(state, each))) for each in candidates]
+    return min(ranks)[-1]
 
 
 def can_load_group(state: DirectoryState, group_id: GroupId) -> bool:

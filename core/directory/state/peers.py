@@ -74,6 +74,8 @@ class Membership(Part):
     """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
     Each `Tick` processes one batch.
     """
+    absence_due: dict[NodeName, int] = soft(dict)
+    """Nodes that are down with unconfirmed copies, and the time at which those are dropped."""
     idle: dict[NodeName, int] = soft(dict)
     """Unreachable nodes without copies, and the time at which each was first seen in that state."""
 
@@ -115,10 +117,11 @@ class Membership(Part):
         self.numbers.pop(node, None)
         self.shrunk.pop(node, None)
         self.expiring_nodes.pop(node, None)
+        self.absence_due.pop(node, None)
         self.idle.pop(node, None)
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
-        return (times.now,) if self.expiring_nodes else ()
+        return (times.now,) if self.expiring_nodes else self.absence_due.values()
 
 
 @define
@@ -156,6 +159,8 @@ class Waiter:
     copy: CopyId
     node: NodeName
     due: int
+    gives_up_at: int = 0
+    """The time at which the client stops repeating the request, or 0 if that is unknown."""
 
 
 @define

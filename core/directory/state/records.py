@@ -6,6 +6,7 @@ compared through its dicts, and restored from the metadata store.
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Final
 
 from attrs import define
@@ -48,11 +49,13 @@ class Copy(StoredRecord):
     """One copy of a group's data, on a node or in a shared store.
 
     - `incarnation`: the node's incarnation when the copy was reserved or last returned from
-      absence.
+      a recorded absence.
     - `tier`: the tier that was requested for the copy.
     - `slots`: the space that counts at `node` until the copy leaves the record (CAP-1).
     - `due`: a deadline in directory time (ms), or 0 for none. At that time an INCOMING copy is
       aborted, a RETIRING copy's grace period ends, and an absent copy is dropped permanently.
+    - `absent`: the copy waits for its node. A sole copy can do so without this flag (see
+      `readability.py`).
     """
 
     id: CopyId
@@ -164,6 +167,22 @@ class Session(StoredRecord):
         return self.name or self.id
 
 
+FORGOTTEN: Final = "forgotten"
+"""The boot ID recorded for a node that is being retired for good."""
+
+
+class NodePhase(Enum):
+    """The phases of a node, derived from its record. See Node phases in failure_model.md."""
+
+    SERVING = "serving"
+    RETURNING = "returning"
+    DRAINING = "draining"
+    EMPTY = "empty"
+    MISSING = "missing"
+    RETIRED = "retired"
+    FORGETTING = "forgetting"
+
+
 @define
 class Node(StoredRecord):
     """A registered node.
@@ -195,6 +214,23 @@ class Node(StoredRecord):
 
     It is not a flag, because an older directory does not clear it when the node returns.
     """
+    unconfirmed: int = added_field(0)
+    """The incarnation since whose end no inventory has confirmed the node's copies, or 0.
+
+    An older directory does not clear it, which only delays hits until the next inventory.
+    """
+
+    @property
+    def phase(self) -> NodePhase:
+        if self.boot == FORGOTTEN:
+            return NodePhase.FORGETTING
+        if not self.alive:
+            return NodePhase.RETIRED if self.retired else NodePhase.MISSING
+        if self.unconfirmed:
+            return NodePhase.RETURNING
+        if self.draining:
+            return NodePhase.EMPTY if self.retired else NodePhase.DRAINING
+        return NodePhase.SERVING
 
     @property
     def is_missing(self) -> bool:
@@ -202,7 +238,7 @@ class Node(StoredRecord):
 
         A clean stop does not: an evicted pod gets the same signal.
         """
-        return not (self.alive or self.retired)
+        return self.phase is NodePhase.MISSING
 
 
 @define

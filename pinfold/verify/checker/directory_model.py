@@ -30,6 +30,7 @@ from pinfold.verify.checker.keys import (
 from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
 from pinfold.verify.checker.participants import NOW, Participants, outgoing_messages
 from pinfold.verify.promises import check_directory_step, observe
+from pinfold.verify.promises.records import list_copies_at
 from pinfold.verify.reference import Reference
 
 Tables = dict[str, dict[Any, Any]]
@@ -320,6 +321,9 @@ def iter_directory_actions(
             label = ("grace over", str(copy_id))
             trigger = ANY_TIME
         yield timer(label, trigger, partial(_expire_copy_deadline, group, copy_id))
+    for name, due in state.membership.absence_due.items():
+        if due > state.meta.clock_ms and _has_unrecorded_absence(state, name):
+            yield timer(("absent too long", name), WHEN_IDLE, partial(_expire_absence, name))
     for session in state.admission.deferred:
         yield timer(("wait over", session), ANY_TIME, partial(_expire_deferred_command, session))
     if any(group.move_after > state.meta.clock_ms for group in state.groups.values()):
@@ -409,6 +413,16 @@ def _expire_deferred_command(session: SessionId, state: DirectoryState) -> None:
 
 def _expire_node_lease(node: NodeName, state: DirectoryState) -> None:
     state.leases.node_due[node] = state.meta.clock_ms
+
+
+def _has_unrecorded_absence(state: DirectoryState, node: NodeName) -> bool:
+    """Return whether a node that is down has a copy without a deadline of its own."""
+    is_processed = node not in state.membership.expiring_nodes
+    return is_processed and not all(copy.absent for copy in list_copies_at(state, node))
+
+
+def _expire_absence(node: NodeName, state: DirectoryState) -> None:
+    state.membership.absence_due[node] = state.meta.clock_ms
 
 
 def _expire_copy_deadline(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:

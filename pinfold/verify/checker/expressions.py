@@ -17,6 +17,7 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.node import flushing, local_moves, tier_space, tiering
 from pinfold.verify.checker.world_file import WorldFile, WorldFileError, check_keys, format_choices
+from pinfold.verify.promises.records import list_readable
 
 TIER_MODULES: Final = (tiering, local_moves, flushing, tier_space)
 MODULES: Final = (client_state, routes, holds, transitions, *TIER_MODULES, ids, effects, events)
@@ -50,6 +51,7 @@ class Expressions:
             self.names |= vars(module)
         self.names |= {
             "Restart": Restart,
+            "list_readable": list_readable,
             "ask": lambda kind, *args, **options: calls.Ask(kind("", "", *args, **options)),
             "ask_node": lambda node, kind, *args, **options: calls.AskNode(
                 ids.Peer(f"node/{node}"), kind("", "", *args, **options)

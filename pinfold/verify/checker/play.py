@@ -22,8 +22,10 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
+from pinfold.core.directory.state import Copy, DirectoryState
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
+from pinfold.core.ids import GroupId
 from pinfold.verify.checker.formatting import format_message, is_message_id
 from pinfold.verify.checker.keys import make_message_key
 from pinfold.verify.checker.participants import Participants
@@ -33,6 +35,7 @@ from pinfold.verify.checker.step_cache import Description
 from pinfold.verify.checker.successors import DIR, NODES
 from pinfold.verify.checker.world import State, World
 from pinfold.verify.checker.world_file import WorldFile
+from pinfold.verify.promises.records import is_absent
 
 IMPOSSIBLE: Final = "(this can't happen here)"
 QUIESCENCE_STATES_MAX: Final = 200_000
@@ -239,12 +242,9 @@ class Replay:
         participants = self.world.participants
         lines = []
         for index, spec in enumerate(participants.specs):
-            previous = (
-                before.state.groups.get(spec.group),
-                before.state.copies.get(spec.group, ()),
-            )
+            previous = before.state.groups.get(spec.group), _list_copies(before.state, spec.group)
             group = now.state.groups.get(spec.group)
-            copies = now.state.copies.get(spec.group, ())
+            copies = _list_copies(now.state, spec.group)
             if group is not None and (group, copies) != previous:
                 listed = ", ".join(
                     f"{copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}"
@@ -311,3 +311,8 @@ def format_scenario(file: WorldFile, script: list[str], result: SearchResult, mu
             replay.lines = []
     blocks.append([*without_output, *script[len(replayed) :], "rest", "----", "at rest"])
     return "\n\n".join("\n".join(line.rstrip() for line in block) for block in blocks) + "\n"
+
+
+def _list_copies(state: DirectoryState, group: GroupId) -> list[Copy]:
+    """Return a group's copies as `describe` shows them. A node's record can make one absent."""
+    return [evolve(copy, absent=is_absent(state, copy)) for copy in state.copies.get(group, ())]

@@ -36,6 +36,7 @@ from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.step_cache import Description, Label
 from pinfold.verify.checker.successors import DEPOSED, DIR, NODES, STORE
 from pinfold.verify.checker.world import PackedWorld, State, World
+from pinfold.verify.promises.records import is_absent
 
 STATES_MAX: Final = 20_000
 """The default limit on the states that one search for a violation visits."""
@@ -332,7 +333,7 @@ def _describe_directory(world: World, record: DirectoryState, up: bool) -> dict[
                 str(entry.id): {
                     "role": entry.role.name,
                     "at": str(entry.node),
-                    "absent": entry.absent,
+                    "absent": is_absent(record, entry),
                 }
                 for entry in record.copies[spec.group]
             }

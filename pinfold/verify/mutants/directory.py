@@ -9,7 +9,15 @@ from pinfold.core.directory import Directory, timers
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, sessions
 from pinfold.core.directory.policy import draining, ranking
-from pinfold.core.directory.records import capacity, holds, indexes, ledger, migration, transitions
+from pinfold.core.directory.records import (
+    capacity,
+    holds,
+    indexes,
+    ledger,
+    migration,
+    readability,
+    transitions,
+)
 from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.recovery import adoption, reconcile, restoration
 from pinfold.core.directory.state import Copy, Group
@@ -390,6 +398,18 @@ def inject_bug_absent_copies_are_pinned(patcher: Patcher) -> None:
 
     patcher.replace_function(pinning.choose_readable_copy, choose_copy_even_if_absent)
     patcher.disable_precondition(transitions.copy_is_readable)
+
+
+@declare_mutant(
+    "lease expiry",
+    "Node leases and rejoining; COPY-2",
+    "a restarted node's copy is readable before an inventory has confirmed it",
+)
+def inject_bug_unconfirmed_copies_are_trusted(patcher: Patcher) -> None:
+    def is_down(state: Any, location: Any) -> bool:
+        return location in state.nodes and not state.nodes[location].alive
+
+    patcher.replace_function(readability.may_lack_copies, is_down)
 
 
 @declare_mutant(

@@ -29,6 +29,7 @@ from pinfold.verify.promises.records import (
     is_held,
     is_live,
     is_readable,
+    is_unconfirmed,
     list_differing_fields,
 )
 from pinfold.verify.promises.rules import require
@@ -296,11 +297,26 @@ def _has_same_owner(old: GroupRecord, new: GroupRecord) -> bool:
 
 @on_change()
 def check_only_dead_nodes_copy_becomes_absent(step: Step) -> None:
-    """COPY-2: a copy becomes absent, which other rules excuse, only when its node has failed."""
+    """COPY-2: a copy becomes absent, which other rules excuse, only if it may really be gone.
+
+    That is so while its node is down, and for a sole copy until an inventory has confirmed it.
+    """
     for _, old, new in step.copy_changes:
         if old and new.absent and not old.absent:
             node = step.after.nodes.get(new.node)
-            require(node and not node.alive, "COPY-2", "{} is absent from a live node", new.id)
+            may_be_gone = node and (not node.alive or is_unconfirmed(step.before, old))
+            require(may_be_gone, "COPY-2", "{} is absent from a live node", new.id)
+
+
+@on_change()
+def check_change_records_absence(step: Step) -> None:
+    """COPY-2, MOVE-2: an unconfirmed copy never becomes readable or an heir by a group's change."""
+    for _, old, new in step.copy_changes:
+        if old and is_unconfirmed(step.before, old) and not new.absent:
+            name = old.node
+            is_compared = type(step.event) is reports.Inventory and step.event.node == name
+            is_compared |= type(step.event) is Tick and name in step.before.inventories.comparing
+            require(is_compared, "COPY-2", "{} is trusted without an inventory", new.id)
 
 
 @on_change()
@@ -480,6 +496,7 @@ def _is_gone_from_node(step: Step, copy: Copy) -> bool:
         type(step.event) is Tick and copy.node in step.before.inventories.comparing
     )
     is_overdue = copy.absent and copy.due <= step.now
+    is_overdue |= step.before.membership.absence_due.get(copy.node, step.now + 1) <= step.now
     is_forgotten = node is not None and node.boot == FORGOTTEN
     return is_reported or is_in_long_inventory or is_overdue or is_forgotten
 

@@ -158,6 +158,7 @@ def _check_response(step: Step) -> None:
 def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
     event = step.event
     is_same = not step.ready.persist and step.before.hints == step.after.hints
+    is_same = is_same and step.before.inventories.comparing == step.after.inventories.comparing
     view = observe(step.config, step.after, model.view.groups if is_same else None)
     if not is_same and not step.after.halted:
         check_view(step, view)

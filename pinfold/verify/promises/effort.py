@@ -50,6 +50,7 @@ def _sleeps(step: Step) -> bool:
 def _iter_deadlines(state: DirectoryState) -> Iterator[int]:
     yield from state.leases.session_due.values()
     yield from state.leases.node_due.values()
+    yield from state.membership.absence_due.values()
     for waiter in state.waits.waiters.values():
         yield waiter.due
     for put in state.admission.deferred.values():

@@ -220,7 +220,7 @@ def _may_evict_for_other_limit(step: Step) -> bool:
 
 @on_change()
 def check_spilled_child_releases_parent(step: Step) -> None:
-    """EVICT-2: a child keeps its parent on a node only until it is spilled or absent."""
+    """EVICT-2: a child keeps its parent on a node only until it is spilled or recorded absent."""
     state = step.after
     offloaded = Counter(
         group.spec.parent

@@ -6,7 +6,8 @@ from typing import Any
 
 from pinfold.core import effects, orders, reports
 from pinfold.core.directory.records.capacity import COUNT_MAX
-from pinfold.core.directory.state import Node
+from pinfold.core.directory.state import Copy, DirectoryState, Node
+from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import INCOMING, NodeName, Tier
 from pinfold.verify.promises.records import (
@@ -14,6 +15,8 @@ from pinfold.verify.promises.records import (
     RECORD_TABLES,
     find_copy,
     get_link,
+    is_held,
+    is_unconfirmed,
     list_differing_fields,
 )
 from pinfold.verify.promises.rules import require
@@ -150,13 +153,54 @@ def _list_failed_nodes(step: Step) -> list[Node]:
 
 @on_protocol()
 def check_dead_nodes_copies_are_absent(step: Step) -> None:
-    """COPY-2: once a node's failure is processed, each copy that it keeps is shown as absent."""
+    """COPY-2: once a node's failure is processed, each copy that it keeps is absent.
+
+    The copy's record shows that, or for a sole copy without holds or pending work, the node's.
+    """
     state = step.after
     for name, node in state.nodes.items():
         if not node.alive and name not in state.membership.expiring_nodes:
             for key in state.copies_at.get(name, ()):
                 copy = find_copy(state, key)
-                require(copy and copy.absent, "COPY-2", "{} is dead, but has copies", name)
+                is_absent = copy and (copy.absent or _is_covered_by_node(state, copy))
+                require(is_absent, "COPY-2", "{} is dead, but has copies", name)
+
+
+def _is_covered_by_node(state: DirectoryState, copy: Copy) -> bool:
+    group = state.groups[state.group_of[copy.id]]
+    is_idle = not (group.leaving or group.wanted_copies > 1 or is_held(state, group.id))
+    return is_idle and state.nodes[copy.node].unconfirmed > 0 and is_unconfirmed(state, copy)
+
+
+@on_protocol()
+def check_only_inventory_confirms_copies(step: Step) -> None:
+    """COPY-2: a node's copies count again after an inventory, or if the same process returns."""
+    for name, old in step.before.nodes.items():
+        new = step.after.nodes.get(name)
+        if not (old.unconfirmed and new and new.unconfirmed != old.unconfirmed):
+            continue
+        has_inventory = type(step.event) in (reports.Inventory, Tick) and old.alive and new.alive
+        has_inventory = has_inventory and name not in step.after.inventories.comparing
+        had_confirmed = old.unconfirmed == old.incarnation and new.boot == old.boot
+        has_stalled = type(step.event) is reports.Register and had_confirmed and not old.stopped
+        is_being_recorded = name in step.after.membership.expiring_nodes
+        is_justified = has_inventory or has_stalled or is_being_recorded
+        require(is_justified, "COPY-2", "{} is trusted without an inventory", name)
+
+
+@on_protocol()
+def check_unconfirmed_copies_get_their_time(step: Step) -> None:
+    """REPL-2: a failed node's copies have `absent_limit` to return, and no longer."""
+    deadlines = step.after.membership.absence_due
+    for node in _list_failed_nodes(step):
+        if node.unconfirmed and node.name in step.after.copies_at:
+            due = step.now + step.config.absent_limit_ms
+            require(deadlines.get(node.name) == due, "REPL-2", "a wrong absence limit")
+    for name, node in step.after.nodes.items():
+        if node.alive:
+            require(name not in deadlines, "REPL-2", "the running {} may lose its copies", name)
+        elif node.unconfirmed and name in step.after.copies_at:
+            require(name in deadlines, "REPL-2", "the copies of {} are kept for good", name)
 
 
 @on_node_message(reports.Register)

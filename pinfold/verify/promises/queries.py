@@ -20,6 +20,7 @@ from pinfold.verify.promises.records import (
     get_link,
     get_tier,
     get_usage,
+    is_absent,
     is_live,
     is_stopping,
     list_copies_at,
@@ -131,7 +132,8 @@ def check_description(step: Step) -> None:
 def _describe_copy(state: DirectoryState, copy: Copy) -> answers.CopyLine:
     tier = get_tier(state, copy)
     pins = state.pinned.get(copy.id, 0)
-    return answers.CopyLine(copy.id, copy.node, tier, copy.role, copy.absent, pins, copy.store)
+    absent = is_absent(state, copy)
+    return answers.CopyLine(copy.id, copy.node, tier, copy.role, absent, pins, copy.store)
 
 
 @on_query(answers.Listed)
@@ -329,7 +331,7 @@ def check_dry_run_describes_group(step: Step) -> None:
     phrases += [f"at {copy.node} with {state.pinned.get(copy.id, 0)} pins" for copy in copies]
     for phrase in phrases:
         require(phrase in record, "QUERY-2", "{!r} omits {!r}", record, phrase)
-    absent = sum(copy.absent for copy in copies)
+    absent = sum(is_absent(state, copy) for copy in copies)
     require(record.count("absent") == absent, "QUERY-2", "{!r} miscounts absent copies", record)
     require(checks, "QUERY-2", "a dry run lists no check")
 

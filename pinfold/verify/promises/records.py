@@ -79,11 +79,28 @@ def is_spared(state: DirectoryState, group: GroupId) -> bool:
 
 
 def is_readable(copy: Copy) -> bool:
+    """Return whether a copy's record alone lets it be read."""
     return copy.role in (AUTHORITATIVE, REPLICA) and not copy.absent
 
 
+def is_unconfirmed(state: DirectoryState, copy: Copy) -> bool:
+    """Return whether a copy is its group's only one, and its node's process may not have it."""
+    copies = state.copies.get(state.group_of.get(copy.id, GroupId(b"")))
+    if copy.store or copy.role is not AUTHORITATIVE or copies != (copy,):
+        return False
+    node = state.nodes[copy.node]
+    inventory = state.inventories.comparing.get(copy.node)
+    is_listed = inventory and inventory.term == state.meta.term and inventory.after >= copy.id
+    return not node.alive or (node.unconfirmed != 0 and not is_listed)
+
+
+def is_absent(state: DirectoryState, copy: Copy) -> bool:
+    return copy.absent or is_unconfirmed(state, copy)
+
+
 def list_readable(state: DirectoryState, group: GroupId) -> list[Copy]:
-    return [copy for copy in state.copies.get(group, ()) if is_readable(copy)]
+    copies = state.copies.get(group, ())
+    return [copy for copy in copies if is_readable(copy) and not is_unconfirmed(state, copy)]
 
 
 def find_owner(copies: Iterable[Copy]) -> Copy | None:
@@ -202,5 +219,6 @@ def is_awaited(state: DirectoryState, location: NodeName) -> bool:
 def is_plainly_evictable(state: DirectoryState, group: Group) -> bool:
     """Return whether a group is unheld, and has a single copy, which is readable on a node."""
     copies = state.copies[group.id]
-    is_single = len(copies) == 1 and is_readable(copies[0]) and not is_stranded(state, copies[0])
+    is_single = len(copies) == len(list_readable(state, group.id)) == 1
+    is_single = is_single and not is_stranded(state, copies[0])
     return group.state is LOCAL and is_single and not is_spared(state, group.id)

@@ -21,7 +21,6 @@ from pinfold.core.ids import (
 from pinfold.core.runs import split_routes_by_chunk
 from pinfold.verify.promises.records import (
     is_live,
-    is_readable,
     list_differing_fields,
     list_readable,
     list_wrong_fields,
@@ -250,12 +249,13 @@ def _find_group_outcome(state: DirectoryState, waiter: Waiter, group: Group) -> 
             is_moving = group.state in (MIGRATING_IN, MIGRATING_OUT)
             return "" if is_moving and waiter.copy in (NO_COPY, group.target) else "settled"
         case "readable":
-            return _find_write_outcome(group, state.copies[group.id], waiter.copy)
+            return _find_write_outcome(state, group, waiter.copy)
     return ""
 
 
-def _find_write_outcome(group: Group, copies: tuple[Copy, ...], awaited: CopyId) -> str:
-    if any(is_readable(copy) and awaited in (NO_COPY, copy.id) for copy in copies):
+def _find_write_outcome(state: DirectoryState, group: Group, awaited: CopyId) -> str:
+    if any(awaited in (NO_COPY, copy.id) for copy in list_readable(state, group.id)):
         return "readable"
+    copies = state.copies[group.id]
     coming = [copy.id for copy in copies if copy.role not in (RETIRING, FREEING)]
     return "" if is_live(group) and awaited in (NO_COPY, *coming) else "gone"

@@ -133,6 +133,9 @@ class Draw:
             given.setdefault("after_miss", self.number % 7 == 5)
         if kind is commands.Await:
             given.setdefault("relay_blocks", self.number % 3)
+            given.setdefault("left_ms", self.number % 4 * 40_000)
+        if kind is commands.Create:
+            given.setdefault("failed_at", ())  # a simulated node keeps its address
         if kind is requests.Read:
             given.setdefault("span", self.number % 3)
         if kind is commands.Evict:

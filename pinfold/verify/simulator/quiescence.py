@@ -18,6 +18,7 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.state import DirectoryState, Owner
 from pinfold.core.ids import HoldId, NodeName, Role, SessionId
+from pinfold.verify.promises.records import is_absent
 from pinfold.verify.simulator.checks import check_loaded_records_match_committed, make_violation
 from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
 from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
@@ -239,7 +240,8 @@ def _should_be_readable(directory: DirectoryState, run: Run, held: GrantedHold) 
     if held.route is None or not held.route.address or hold is None or hold.lost:
         return False
     copy = next(copy for copy in directory.copies[hold.group] if copy.id == held.copy)
-    return copy.role is not Role.INCOMING and not copy.absent and copy.id not in run.world.damaged
+    is_present = copy.role is not Role.INCOMING and not is_absent(directory, copy)
+    return is_present and copy.id not in run.world.damaged
 
 
 def release_all_holds(run: Run) -> None:

@@ -177,6 +177,8 @@ def test_large_inventory_is_reconciled_in_batches() -> None:
     world = DirectoryHarness(N1, N2, housekeeping_items=2)
     names = "ABCDEFGH"
     copies = {name: world.put(name, N1) for name in names}
+    for name in names:
+        world.ref(name)  # the record of an unheld group would not change
     world.expire_node_lease(N1)
     while world.state.membership.expiring_nodes:
         world.tick()
@@ -205,6 +207,8 @@ def test_large_inventory_is_reconciled_in_batches() -> None:
 def test_new_process_cannot_register_until_lease_expiry_is_processed() -> None:
     world = DirectoryHarness(N1, N2, housekeeping_items=2)
     copies = [world.put(name, N1) for name in "ABCDE"]
+    for name in "ABCDE":
+        world.ref(name)  # the record of an unheld group would not change
     world.expire_node_lease(N1)
     assert [world.get_copy(copy).absent for copy in copies] == [True, True, False, False, False]
     world.restart()
@@ -246,7 +250,7 @@ def test_periodic_inventories_do_not_restart_the_first_comparison() -> None:
     for number in range(20):
         world.put(f"g{number}")
     world.restart()
-    for _ in range(3):
+    for _ in range(21):  # one step for each copy, and one to finish
         world.send_inventory(N1)
         world.tick()
     assert world.state.membership.links[N1].ready

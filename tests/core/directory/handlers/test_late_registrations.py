@@ -111,7 +111,7 @@ def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None
 def test_shutdown_heartbeat_releases_node_name_immediately(world: DirectoryHarness) -> None:
     copy = world.put("A", N1)
     world.send_heartbeat(N1, last=True)
-    assert world.get_copy(copy).absent
+    assert world.is_absent(copy)
     assert isinstance(
         send_register_message(world, "b2", world.incarnation_of(N1)), orders.Registered
     )

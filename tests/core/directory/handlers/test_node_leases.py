@@ -45,7 +45,7 @@ def test_lease_expiry_drops_unfinished_copies_and_marks_rest_unreachable(
     source = world.put("D", N2)
     move = world.start_move("D", N1)
     world.expire_node_lease(N1)
-    assert world.get_copy(kept).absent
+    assert world.is_absent(kept)
     assert world.role_of(kept) is Role.AUTHORITATIVE
     assert [world.role_of(copy) for copy in (writing.copy, freeing, move)] == [None, None, None]
     assert world.is_in_state("D", State.LOCAL)
@@ -100,10 +100,10 @@ def test_rejoining_node_restores_copies_at_new_epoch(world: DirectoryHarness) ->
     world.expire_node_lease(N2)
     world.register(N2)
     assert world.get_group("A").epoch == epoch, "restoring a replica must not raise the epoch"
-    assert not world.get_copy(replica).absent
+    assert not world.is_absent(replica)
     world.register(N1)
     assert world.incarnation_of(N1) > first
-    assert not world.get_copy(copy).absent
+    assert not world.is_absent(copy)
     assert world.get_copy(copy).incarnation == world.incarnation_of(N1)
     assert world.get_group("A").epoch > epoch
     world.pin("A")
@@ -130,7 +130,7 @@ def test_new_boot_restores_its_verified_copies(world: DirectoryHarness) -> None:
     missing = world.put("B")
     world.register(N1, "b2", ready=False)
     world.send_inventory(N1, [make_inventory_entry(copy)])
-    assert not world.get_copy(copy).absent
+    assert not world.is_absent(copy)
     assert world.role_of(missing) is None
 
 

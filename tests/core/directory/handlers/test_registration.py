@@ -56,7 +56,7 @@ def test_new_boot_gets_higher_incarnation_and_loses_old_copies(world: DirectoryH
     first = world.incarnation_of(N1)
     world.register(N1, "b2", ready=False)
     assert world.incarnation_of(N1) > first
-    assert world.get_copy(copy).absent
+    assert world.is_absent(copy)
     assert world.role_of(writing.copy) is None
     world.send_inventory(N1, [])
     assert world.role_of(copy) is None

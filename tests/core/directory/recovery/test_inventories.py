@@ -99,10 +99,10 @@ def test_wrong_manifest_in_inventory_aborts_move_or_loses_copy(world: DirectoryH
 def test_inventory_restores_absent_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.expire_node_lease(N1)
-    world.register(N1, ready=False)
-    assert world.get_copy(copy).absent
+    world.register(N1, "b2", ready=False)
+    assert world.is_absent(copy)
     world.send_inventory(N1, [make_inventory_entry(copy)], number=0)
-    assert not world.get_copy(copy).absent
+    assert not world.is_absent(copy)
 
 
 def test_copy_missing_from_inventory_taken_before_its_creation_is_kept(
@@ -576,11 +576,18 @@ def test_step_compares_a_limited_number_of_batches(is_awaited, left):
 
 
 @pytest.mark.parametrize("extra", [0, 1])
-def test_step_stops_comparing_at_its_write_limit(extra):
+def test_step_stops_comparing_at_its_write_limit(extra, monkeypatch):
+    on_copy_gone = migration.on_copy_gone
+
+    def write_more(ctx, *args):  # a smaller limit would also bound the batches of a step
+        ctx.persist += [None] * reconcile.BATCHES_PER_STEP
+        return on_copy_gone(ctx, *args)
+
     probe, ids = make_scene()
     group = probe.state.groups[group_id_of("owner")]
-    migration.on_copy_gone(probe, group, get_copy(probe, ids["replica"]), Reason.LOST)
+    write_more(probe, group, get_copy(probe, ids["replica"]), Reason.LOST)
     ctx, _ = make_scene(housekeeping_items=len(probe.persist) + extra)
+    monkeypatch.setattr(migration, "on_copy_gone", write_more)
     ctx.persist += [None] * 9  # earlier writes of the step do not count
     loading, moving = (
         make_inventory_entry(ids[name], Condition.RESERVED) for name in ("loading", "moving")

@@ -119,7 +119,7 @@ def test_metrics_count_tier_changes_and_copies_of_rejoined_nodes(world: Director
         world.send_node_report(N1, reports.TierChanged(copy, tier))
     assert (world.get_counter("demotions"), world.get_counter("promotions")) == (1, 1)
     world.expire_node_lease(N1)
-    world.register(N1, ready=False)
+    world.register(N1, "b2", ready=False)
     world.send_inventory(N1, [make_inventory_entry(copy)])
     assert world.get_counter("returns") == 1
 
