@@ -109,7 +109,15 @@ def check_pinned_group_is_not_evicted(step: Step) -> None:
     for old, new in step.updates:
         if is_live(old.group) and new.group.reason in (Reason.EVICTED, Reason.DRAINED):
             for copy in filter(is_readable, old.copies):
-                require(copy.id not in step.after.pinned, "USE-1", "evicted under a pin")
+                is_in_use = copy.id in step.after.pinned and not _was_unconfirmed(step, old, copy)
+                require(not is_in_use, "USE-1", "evicted under a pin")
+
+
+def _was_unconfirmed(step: Step, record: GroupRecord, copy: Copy) -> bool:
+    """Return whether a copy was absent without a record of that, when a change found it."""
+    if copy.store or copy.role is not AUTHORITATIVE or len(record.copies) > 1:
+        return False
+    return not step.after.nodes[copy.node].alive or is_unconfirmed(step.before, copy)
 
 
 @on_change()
