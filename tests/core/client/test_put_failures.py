@@ -375,15 +375,17 @@ def test_create_avoids_slow_and_repeatedly_failing_nodes(node, avoided) -> None:
     state = ctx.state
     state.slow_nodes = ("slow",)
     state.slow_writes = {"slow": SlowWrites(3, NOW), "fast": SlowWrites(0, NOW)}
-    state.node_names = {"a": "A", "once": "B", "long ago": "C"}
+    state.node_names = {"former": "A", "a": "A", "once": "B", "long ago": "C"}
     state.breakers = {
         "a": Breaker(2, 601),
+        "former": Breaker(2, NOW),
         "once": Breaker(1, NOW),
         "long ago": Breaker(2, 600),
         "unnamed": Breaker(2, NOW),
     }
     put.start_put(ctx, add_call(ctx, evolve(PUT, node=node)))
     assert list_queued_commands(ctx)[0].unreachable == avoided
+    assert list_queued_commands(ctx)[0].failed_at == (("A", "a"),)
 
 
 @pytest.mark.parametrize(
