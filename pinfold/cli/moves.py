@@ -234,6 +234,8 @@ def _wait_with_progress(
     step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
     deadline_ms = _compute_wait_deadline_ms(cli, conn)
     while True:
+        if query.want == "drained" and deadline_ms != sys.maxsize:
+            query.left_ms = max(1, deadline_ms - monotonic_ms())
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
@@ -467,7 +469,8 @@ def _wait_while_drain_advances(
     query = commands.Await(conn.config.client, "", "drained", node=node)
     step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
     awaited_nodes: tuple[NodeName, ...] = ()
-    while monotonic_ms() < min(deadline_ms, stalled_ms):
+    while (left_ms := min(deadline_ms, stalled_ms) - monotonic_ms()) > 0:
+        query.left_ms = left_ms
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":

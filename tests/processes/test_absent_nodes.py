@@ -22,8 +22,9 @@ def make_site_cli(capfd, cluster):
     return make_cli_runner(capfd, flags)
 
 
-def make_pair_without_a_store(values=()):
-    return LocalCluster(ClusterOptions(("n1", "n2"), values=FAST | dict(values), stores=()))
+def make_pair_without_a_store(values=(), keys=False):
+    options = ClusterOptions(("n1", "n2"), values=FAST | dict(values), stores=(), keys=keys)
+    return LocalCluster(options)
 
 
 def read_gauge(cluster, name, *labels):
@@ -111,19 +112,22 @@ def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
         assert "last node in service: the drain evicts" in cli("drain", "n2", "--wait").err
 
 
+@pytest.mark.server_warns("dropped a message")  # the command tries `status` with the node's key
 def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
     guide = (Path(__file__).parents[2] / "docs/operations/recovery.md").read_text()
     recipe = guide.partition("## Spot and autoscaled hosts")[2].partition("\n## ")[0]
     on_start, on_notice, when_gone = re.findall(r"^\|.*?\| `pinfold (.+?)`", recipe, re.MULTILINE)
+    assert all("/node-NODE.key" in hook for hook in (on_start, on_notice)), "a host's only key"
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
     with (
-        make_pair_without_a_store({"node.ephemeral": "true"}) as cluster,
-        pinfold.connect(cluster.endpoint) as cache,
+        make_pair_without_a_store({"node.ephemeral": "true"}, keys=True) as cluster,
+        pinfold.connect(cluster.endpoint, key=cluster.keys_folder / "admin.key") as cache,
     ):
         cli = make_site_cli(capfd, cluster)
 
         def run_hook(command, **options):
-            return cli(*command.replace("NODE", "n1").split(), **options)
+            words = command.replace("NODE", "n1").replace("/etc/pinfold", str(cluster.keys_folder))
+            return cli(*words.split(), **options)
 
         def lose_host():
             cluster.terminate("n1")
@@ -140,6 +144,25 @@ def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
         wait_until(lambda: "n1 forgotten" in run_hook(when_gone, code=None).out)
         cli("status", "--check")
         assert cli("evict", "--tenant=t").out == "t  purged\n"
+
+
+def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
+    values = FAST | {"node.ssd": "0", "node.dram": "4MiB", "node.group": "256KiB"}
+    with LocalCluster(ClusterOptions(("n1", "n2", "n3"), values=values, stores=())) as cluster:
+        cli = make_site_cli(capfd, cluster)
+        cluster.terminate("n3")
+        with pinfold.connect(cluster.endpoint) as cache:
+            for number in range(80):
+                key = pinfold.Key("t", "m", "1", pinfold.Layout(), str(number), 1)
+                cache.put_cache(key, [bytes(128 << 10)])
+            cache.drain("n1")
+            wait_until(lambda: cache.await_drained("n1", timeout_ms=500).missing_nodes == ("n3",))
+        cli("drain", "n1", "--wait", "--timeout=60s")
+        cli("drain", "n1", "--off")
+        log = cluster.directory.log_file
+        wait_until(lambda: "node serving" in log.read_text())
+        changes = re.findall(r"node (draining|empty|serving)", log.read_text())
+        assert changes == ["draining", "empty", "serving"]
 
 
 def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):

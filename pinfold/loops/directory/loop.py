@@ -36,13 +36,13 @@ from pinfold.core.directory.policy.tenants import count_throttled_requests
 from pinfold.core.directory.policy.usage import capacity_in_chunks
 from pinfold.core.directory.records import omissions
 from pinfold.core.directory.records.health import list_nodes_at
-from pinfold.core.directory.state import DirectoryConfig
+from pinfold.core.directory.state import DirectoryConfig, Node
 from pinfold.core.driver import Driver, TermEnded
 from pinfold.core.effects import META, NODES, TENANTS, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import TenantLimits, limits_of
-from pinfold.core.reports import Heartbeat
+from pinfold.core.reports import Heartbeat, Register
 from pinfold.loops.broken_links import (
     ClientLinks,
     CutOffReport,
@@ -727,16 +727,23 @@ class DirectoryLoop:
         self.stats.observe_state_machine_step(event, ready, self._host.clock_us())
         for table, _, record in ready.persist:
             if table == NODES and record is not None:
-                if record.alive:
-                    log_event = "node draining" if record.draining else "node registered"
-                elif isinstance(event, Heartbeat) and event.last and event.node == record.name:
-                    log_event = "node stopped"
-                elif isinstance(event, events.Tick):
-                    log_event = "node lease expired"
-                else:  # for example, an operator has drained a stopped node
-                    log_event = "node is down"
                 self.log.info(
-                    log_event, node=record.name, incarnation=record.incarnation, peer=record.address
+                    _name_node_change(event, record),
+                    node=record.name,
+                    phase=record.phase.value,
+                    incarnation=record.incarnation,
+                    peer=record.address,
                 )
         if self.log.is_enabled("debug") and not isinstance(event, events.Tick):
             self.log.debug_step(event, ready)
+
+
+def _name_node_change(event: Any, node: Node) -> str:
+    """Name the start or the end of a node's lease, and any other change by the new phase."""
+    if isinstance(event, Register):
+        return "node registered"
+    if isinstance(event, Heartbeat) and event.last and event.node == node.name:
+        return "node stopped"
+    if isinstance(event, events.Tick) and not node.alive:
+        return "node lease expired"
+    return f"node {node.phase.value}"
