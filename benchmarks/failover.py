@@ -3,9 +3,9 @@
     python -m benchmarks.failover [--groups 100000] [--rounds 5]
 
 The cluster has three etcd members, two directories and two nodes, with authentication on. One
-node has `--groups` runs of 32 chunks, with metadata but no bytes: its disk scan reports them, and
-the directory adopts them. The other takes the puts. Exits with 1 if a guarantee is violated, or if
-the large node's stall or restart causes a failover.
+node has `--groups` runs of 32 chunks, each in a file with tiny blocks, which the directory
+adopts. The other takes the puts. Exits with 1 if a guarantee is violated, or if the large node's
+stall or restart causes a failover.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import struct
 import subprocess
 import sys
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from hashlib import sha256, shake_128
@@ -24,9 +25,11 @@ from threading import Event
 
 from benchmarks.engine_load import read_proc_field
 from pinfold import CallFailed, Key, Layout
-from pinfold.backends.tier import Found
+from pinfold.backends.tiers.blockfile import encode_header
+from pinfold.backends.tiers.files import MARK_NAME
+from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.core.commands import Spec
-from pinfold.core.ids import CopyId, Tier, group_id
+from pinfold.core.ids import CopyId, group_id, manifest_hash
 from pinfold.core.runs import MANIFEST_BYTES, RECOMMENDED_RUN, make_run_spec
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.processes.probe import NoAnswer
@@ -36,6 +39,8 @@ from pinfold.verify.history.record import Recorder
 BLOCK = bytes(range(256)) * 16
 TIMEOUT_MS = 300_000
 LARGE_NODE = "n1"
+CLUSTER_ID = "bench"
+TINY_BLOCK = BLOCK[:64]
 
 
 def make_cache_key(name):
@@ -184,18 +189,9 @@ def fail_etcd_member(cluster, load, fault, member):
 
 
 class PrepopulatedCluster(ChaosCluster):
-    """A cluster whose large node reports `groups` synthetic runs when it starts."""
+    """A cluster whose large node starts with the files of `groups` runs."""
 
     groups = 0
-
-    def _build_base_command(self, member):
-        if member.name != LARGE_NODE:
-            return super()._build_base_command(member)
-        return [
-            sys.executable,
-            "-c",
-            f"import benchmarks.failover as m; m.run_node_with_synthetic_runs({self.groups})",
-        ]
 
     def wait_ready(self, names=(), timeout_ms=0):
         def is_ready():
@@ -207,34 +203,33 @@ class PrepopulatedCluster(ChaosCluster):
     def _spawn(self, member):
         if member.name == "directory" and not member.start_count:
             run_cli(
-                "--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench"
+                "--config", self.config_file, "restore", "--from-nodes", "--cluster", CLUSTER_ID
             ).check_returncode()
+            write_run_files(self.data / LARGE_NODE / "ssd", self.groups)
         super()._spawn(member)
 
 
-def make_synthetic_run(number: int) -> Found:
-    key = make_cache_key(number)
-    chunk = Spec(group_id(key), key, (len(BLOCK),))
-    digests = shake_128(chunk.group).digest(MANIFEST_BYTES * RECOMMENDED_RUN)
-    _, *later = struct.unpack(f"{MANIFEST_BYTES}s" * RECOMMENDED_RUN, digests)
-    spec = make_run_spec(chunk, (chunk.group, *later), digests)
-    return Found(CopyId(0, number, 0), spec, bytes(MANIFEST_BYTES), (0,) * RECOMMENDED_RUN)
-
-
-def run_node_with_synthetic_runs(runs: int) -> None:
-    """Run a node whose disk scan also reports synthetic runs."""
-    from pinfold.cli import main
-    from pinfold.loops.node import NodeLoop
-
-    recover_files = NodeLoop._recover_disk
-
-    def recover_synthetic_runs(loop, ssd):
-        recover_files(loop, ssd)
-        for number in range(1, runs + 1):
-            loop.step(make_synthetic_run(number).event(Tier.SSD))
-
-    NodeLoop._recover_disk = recover_synthetic_runs
-    sys.exit(main())
+def write_run_files(folder: Path, runs: int) -> None:
+    """Fill the large node's folder with valid files. The page cache keeps none, as in a server."""
+    folder.mkdir(parents=True)
+    (folder / MARK_NAME).write_text(f"{CLUSTER_ID} {LARGE_NODE}\n")
+    sizes = (len(TINY_BLOCK),) * RECOMMENDED_RUN
+    checksums = (zlib.crc32(TINY_BLOCK),) * RECOMMENDED_RUN
+    chunk_manifests = manifest_hash("crc32", sizes[:1], checksums[:1]) * RECOMMENDED_RUN
+    manifest = manifest_hash("crc32", sizes, checksums)
+    for number in range(1, runs + 1):
+        key = make_cache_key(number)
+        chunk = Spec(group_id(key), key, sizes[:1], checksum="crc32")
+        digests = shake_128(chunk.group).digest(MANIFEST_BYTES * RECOMMENDED_RUN)
+        _, *later = struct.unpack(f"{MANIFEST_BYTES}s" * RECOMMENDED_RUN, digests)
+        spec = make_run_spec(chunk, (chunk.group, *later), chunk_manifests)
+        copy = CopyId(0, number, 0)
+        header = encode_header(copy, spec, checksums, manifest)
+        (folder / published_file_name(copy)).write_bytes(header + TINY_BLOCK * RECOMMENDED_RUN)
+    os.sync()
+    for path in folder.iterdir():
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def time_node_return(cluster: ChaosCluster, fault: str) -> float:
@@ -337,9 +332,12 @@ def measure_failovers(options):
         cluster.wait_until(lambda: not cluster.status(TIMEOUT_MS).nodes[1].symptoms, TIMEOUT_MS)
         with BackgroundLoad(cluster, "n2") as load:
             terms = count_terms(cluster)
-            for event, fault in ("stall", "pause"), ("restart", "terminate"):
+            for event, fault in ("stall", "pause"), ("clean stop", "terminate"), ("crash", "kill"):
                 elapsed_s = time_node_return(cluster, fault)
                 yield f"The large node is ready after its {event}", f"{elapsed_s:.1f} s"
+                if fault != "pause":
+                    cpu_s = read_cpu_s(cluster.member(LARGE_NODE).pid)
+                    yield "Its new process has then used", f"{cpu_s:.1f} CPU s"
             node_failovers = count_terms(cluster) - terms
             yield "Size after those", describe_sizes(cluster)
             for fault in options.faults.split(","):
