@@ -40,11 +40,21 @@ CLOSED_NAME: Final = "closed"
 CELL_NAME: Final = "cell"
 SITE_NAME: Final = "site"
 ALLOWED_NAMES: Final = frozenset(
-    (LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, CELL_NAME, SITE_NAME, "lost+found")
+    (
+        LOCK_NAME,
+        DATA_NAME,
+        READERS_NAME,
+        CLOSED_NAME,
+        CELL_NAME,
+        SITE_NAME,
+        "lost+found",
+        ".DS_Store",
+    )
 )
 """Names that may already exist in the folder of a new store.
 
-These are the store's own files, left by an interrupted creation, and an empty disk's lost+found.
+These are the store's own files, left by an interrupted creation, an empty disk's lost+found,
+and the file that macOS's Finder leaves in every folder that it shows.
 """
 
 RESTORE_PREFIXES: Final = (".restoring", "before-")

@@ -58,6 +58,9 @@ RUN_BYTES_MAX: Final = 8 << 20
 PROBE_PREFIX: Final = "probe."
 """The start of the names of the files that `probe_write` creates and deletes."""
 
+FINDER_NAME: Final = ".DS_Store"
+"""The file that macOS's Finder leaves in every folder that it shows."""
+
 _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part)")
 
 
@@ -279,7 +282,7 @@ class FileTier:
             report_progress()
             parsed = parse_file_name(name)
             if parsed is None:
-                is_own = name == MARK_NAME or name.startswith(PROBE_PREFIX)
+                is_own = name in (MARK_NAME, FINDER_NAME) or name.startswith(PROBE_PREFIX)
                 foreign += [] if is_own or self._is_internal_name(name) else [name]
                 continue
             copy, published = parsed
