@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack, cast
 
 from attrs import evolve
 
@@ -33,6 +33,7 @@ from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
 from pinfold.client.loop import Loop
 from pinfold.client.options import ClientOptions
+from pinfold.core.answers import PurgeAccepted
 from pinfold.core.directory.recovery.restoration import starting_revision_for_time
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
@@ -42,7 +43,6 @@ from pinfold.core.events import PeerUnreachable, TierWithdrawn
 from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
-from pinfold.embed.exiting import flush_at_exit
 from pinfold.embed.folder import (
     limit_to_usable_bytes,
     open_disposable_disk,
@@ -50,6 +50,7 @@ from pinfold.embed.folder import (
     restore_deleted_metadata,
 )
 from pinfold.embed.order_file import OrderFile
+from pinfold.embed.sharing import CLOSE_MS, FOLDERS, ClosedLoop, SharedLoop
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import require_native_threads, run_to_completion
 from pinfold.loops.logs import Log, make_log
@@ -75,8 +76,6 @@ DIRECTORY: Final = Peer("directory/0")
 NODE: Final = Peer("node/local")
 READY_S: Final = 30.0
 """Time allowed for the node to start, which reads the headers of all files on its disk."""
-CLOSE_MS: Final = 60_000
-"""Time allowed for flushing memory to disk on close."""
 ROUNDS_MAX: Final = 1_000
 
 
@@ -86,6 +85,8 @@ class LocalCache(Connection):
     - `dram`, `ssd`, `hbm`: tier capacities, as `"10GiB"` or a number of bytes.
     - `path`: the folder of the SSD tier, which needs the extras `lmdb` and `tiers`. Each group is
       written there in the background, so `ssd` bounds the cache. Reopening it restores the cache.
+    - `busy_ok`: do not raise StoreBusy if the folder is open. In the same process, share that cache
+      until the last object is closed; its arguments must be equal. In another, warn and use memory.
     - `device`: the torch device of the HBM tier. `"cuda"` is the calling thread's current device.
     - `settings`: any other settings, such as `{"directory.eviction": "lfu"}`.
     - `open_disk`: builds the disk tier for a folder. Pass a factory to use a custom tier.
@@ -94,12 +95,15 @@ class LocalCache(Connection):
     Raises ConfigError, StoreError or TierError.
     """
 
+    _shared: SharedLoop | None = None
+
     def __init__(
         self,
         dram: str | int = "1GiB",
         ssd: str | int = 0,
         path: str | os.PathLike[str] | None = None,
         *,
+        busy_ok: bool = False,
         hbm: str | int = 0,
         device: str = "cuda",
         settings: Mapping[str, str] | None = None,
@@ -119,29 +123,72 @@ class LocalCache(Connection):
         }
         loaded = load({**values, **(settings or {})}).settings
         folder = None if path is None else Path(path).expanduser().absolute()
-        slab = None
-        # Create the HBM tier in the caller's thread, because the current device is per thread.
-        if loaded.node.hbm_bytes >= SLOT_BYTES:
-            from pinfold.backends.tiers.hbm import HbmTier
+        loaded = _name_current_device(loaded)  # it is per thread, so find it in the caller's
 
-            slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
+        def start_loop(path: Path | None) -> Loop:
+            is_fallback = path != folder
+            used = evolve(loaded, node=evolve(loaded.node, ssd_bytes=0)) if is_fallback else loaded
+            hbm_tier = _make_hbm_tier(used)
 
-        def make_wire(identity: str) -> _LocalWire:
-            return _LocalWire(Peer(identity), loaded, folder, open_disk, slab)
+            def make_wire(identity: str) -> _LocalWire:
+                return _LocalWire(Peer(identity), used, path, open_disk, hbm_tier)
 
-        def start() -> None:
             loop = start_client_loop(DIRECTORY, make_wire, config)
             assert isinstance(loop, Loop)
-            Connection.__init__(self, loop)
-            if folder is not None:
-                self._finalizer.detach()
-                flush_at_exit(self, loop, CLOSE_MS)
+            return loop
+
+        def start() -> None:
+            if folder is None:
+                Connection.__init__(self, start_loop(None))
+                return
+            options = loaded, open_disk, config
+            self._shared = FOLDERS.open(folder, self, options, start_loop, busy_ok=busy_ok)
+            Connection.__init__(self, self._shared.loop)
+            self._finalizer.detach()
 
         run_to_completion(start, lambda _: self.close())
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
-        """Flush memory to the disk tier, if there is one, and shut down."""
-        super().close(timeout_ms=timeout_ms)
+        """Flush memory to the disk tier, if there is one, and shut down.
+
+        If other objects share this cache, it continues for them, with all its holds.
+        """
+        if isinstance(self._loop, ClosedLoop):
+            return
+        if self._shared is None or self._shared.remove_user(self):
+            super().close(timeout_ms=timeout_ms)
+        else:
+            self._loop = self._local_reader = cast(Any, ClosedLoop(self.config))
+            self._shared = None
+            self._copy_workers.stop()
+
+    def purge(
+        self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
+    ) -> PurgeAccepted:
+        """As `Connection.purge`. Raises StoreBusy if `busy_ok` has left this cache in memory."""
+        if self._shared is not None and (folder := self._shared.busy_folder):
+            raise StoreBusy(
+                f"another process had {folder} open, so a purge here would leave its files: purge "
+                "in that process, or close both caches and open the folder again"
+            )
+        return super().purge(tenant, model, revision=revision, timeout_ms=timeout_ms)
+
+
+def _name_current_device(settings: Settings) -> Settings:
+    if settings.node.hbm_bytes < SLOT_BYTES:
+        return settings
+    from pinfold.backends.tiers.hbm import resolve_device
+
+    device = resolve_device(settings.node.device)
+    return evolve(settings, node=evolve(settings.node, device=device))
+
+
+def _make_hbm_tier(settings: Settings) -> HbmTier | None:
+    if settings.node.hbm_bytes < SLOT_BYTES:
+        return None
+    from pinfold.backends.tiers.hbm import HbmTier
+
+    return HbmTier(settings.node.hbm_bytes // SLOT_BYTES, settings.node.device)
 
 
 def _format_size(given: str | int) -> str:
@@ -512,8 +559,8 @@ def _open_revision_ceiling_store(path: Path) -> MetadataStore:
         return LmdbStore(path, RECORD_TYPES, owner="directory/0", versions=FORMAT, copied=True)
     except StoreBusy as error:
         raise StoreBusy(
-            f"{error}: call `close()` on the LocalCache that has it open. To share a cache between "
-            "processes, use `pinfold up` and `pinfold.connect`"
+            f"{error}: call `close()` on the LocalCache that has it open, or pass `busy_ok=True`. "
+            "To share a cache between processes on Linux, use `pinfold up` and `pinfold.connect`"
         ) from None
     except (StoreDamaged, StoreForeign) as error:  # a damaged header looks like a foreign file
         if not (path / DATA_NAME).is_file():

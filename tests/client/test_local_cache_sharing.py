@@ -1,0 +1,130 @@
+"""`LocalCache(busy_ok=True)`, on a folder that this or another process has open."""
+
+import gc
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import pinfold
+from pinfold.backends.base import StoreBusy
+from tests.client.test_local_cache import make_key
+
+CHILD = """
+import os, sys, pinfold
+from pinfold.backends.base import StoreBusy
+
+def use_busy_folder():
+    key = pinfold.Key("t", "m", "1", pinfold.Layout(), "only in memory", 1)
+    for _ in range(2):
+        with pinfold.LocalCache("1MiB", "4MiB", sys.argv[1], busy_ok=True) as cache:
+            cache.put_cache(key, [b"child"])
+            print(bytes(cache.get_cache(key).data[0]).decode(), flush=True)
+            try:
+                cache.purge("t")
+            except StoreBusy:
+                print("refused", flush=True)
+
+if sys.argv[2] == "fork":
+    with pinfold.LocalCache("1MiB", "4MiB", sys.argv[1], busy_ok=True) as parent:
+        if not os.fork():
+            use_busy_folder()
+            os._exit(0)
+        os.wait()
+        parent.purge("t")
+else:
+    use_busy_folder()
+"""
+
+
+def open_cache(folder, dram="1MiB", **options):
+    return pinfold.LocalCache(dram, "4MiB", folder, **{"busy_ok": True} | options)
+
+
+def put(cache, name):
+    cache.put_cache(make_key(name), [name.encode()] * make_key(name).blocks)
+
+
+def list_hits(cache, names):
+    return [name for name in names if cache.locate([make_key(name)]).routes]
+
+
+@pytest.mark.parametrize("leaves", ["first", "second"])
+@pytest.mark.parametrize("how", ["closed", "dropped"])
+def test_shared_cache_lasts_until_its_last_user_closes(tmp_path, leaves, how):
+    (tmp_path / "link").symlink_to(tmp_path / "folder")
+    caches = {"first": open_cache(tmp_path / "folder"), "second": open_cache(tmp_path / "link")}
+    put(caches["first"], "a")
+    put(caches["second"], "b")
+    if how == "closed":
+        caches[leaves].close()
+        caches[leaves].close()
+        with pytest.raises(pinfold.ConnectionEnded):
+            put(caches[leaves], "late")
+    del caches[leaves]
+    gc.collect()
+    (last,) = caches.values()
+    put(last, "c")
+    assert list_hits(last, "abc") == list("abc")
+    last.close()
+    with open_cache(tmp_path / "folder", "2MiB", busy_ok=False) as reopened:
+        assert list_hits(reopened, "abc") == list("abc")
+
+
+def test_default_and_other_sizes_raise_and_leave_the_cache_open(tmp_path):
+    with open_cache(tmp_path, busy_ok=False) as cache:
+        with pytest.raises(StoreBusy, match="busy_ok=True"):
+            open_cache(tmp_path, busy_ok=False)
+        with pytest.raises(ValueError, match="other sizes"):
+            open_cache(tmp_path, "2MiB")
+        with open_cache(tmp_path, "1024KiB") as same:
+            put(same, "a")
+        assert list_hits(cache, "a") == ["a"]
+
+
+def test_threads_that_open_and_close_all_reach_the_folder(tmp_path, caplog):
+    names = [str(number) for number in range(12)]
+
+    def open_and_put(name):
+        with open_cache(tmp_path) as cache:
+            put(cache, name)
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(open_and_put, names))
+    with open_cache(tmp_path, busy_ok=False) as cache:
+        assert list_hits(cache, names) == names
+    assert "in memory" not in caplog.text
+
+
+def test_second_user_allocates_no_device_memory(tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    with open_cache(tmp_path, hbm="1MiB", device="cpu"):
+        monkeypatch.setattr("pinfold.backends.tiers.hbm.HbmTier", None)
+        with open_cache(tmp_path, hbm="1MiB", device="cpu") as second:
+            put(second, "a")
+            assert list_hits(second, "a") == ["a"]
+
+
+@pytest.mark.parametrize("kind", ["fork", "spawn"])
+def test_other_process_warns_once_and_caches_in_memory(tmp_path, kind):
+    with open_cache(tmp_path / "spawn"):
+        command = [sys.executable, "-W", "ignore", "-c", CHILD, tmp_path / kind, kind]
+        child = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert child.stdout.split() == ["child", "refused"] * 2
+    assert child.stderr.count("caches in memory") == 1
+    assert not list(tmp_path.rglob("*.blocks"))
+
+
+def test_finders_file_neither_warns_nor_blocks(tmp_path, capfd, caplog):
+    with open_cache(tmp_path) as cache:
+        put(cache, "a")
+    for folder, _, _ in os.walk(tmp_path):
+        (tmp_path / folder / ".DS_Store").write_bytes(b"\0\0\0\1Bud1")
+    (tmp_path / "directory/data.mdb").unlink()
+    with open_cache(tmp_path) as cache:
+        assert list_hits(cache, "a") == ["a"]
+    logged = capfd.readouterr().err + caplog.text
+    assert "DS_Store" not in logged
+    assert "foreign" not in logged
