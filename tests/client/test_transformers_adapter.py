@@ -1,6 +1,7 @@
 """`PrefixCache` with the real transformers and PEFT libraries, on tiny random models."""
 
 import re
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,6 +23,8 @@ from tests.support.cuda_double import IS_REAL
 DEVICE = "cuda" if IS_REAL else "cpu"
 PROMPT = torch.randint(3, 100, (1, 150), generator=torch.Generator().manual_seed(0)).to(DEVICE)
 PIECE_TOKENS = 13
+REPEATS = 192
+"""The sentences of the README's document. Its test takes fewer, which saves several seconds."""
 OPTIONS = {"max_new_tokens": 3, "return_dict_in_generate": True, "output_logits": True}
 SIZES = {
     "vocab_size": 100,
@@ -60,6 +63,23 @@ def single_torch_thread():
 def short_pieces(monkeypatch):
     """Let the short prompts of all tests take several passes after a hit."""
     monkeypatch.setattr("pinfold.engines.transformers.cached_call.PIECE_TOKENS", PIECE_TOKENS)
+    # As for real lengths, `generate` gets fewer tokens of a longer prompt.
+    monkeypatch.setattr("pinfold.engines.transformers.cached_call.MASK_ENTRIES_MAX", 100)
+
+
+@pytest.fixture(name="compact_passes")
+def compact_passes_fixture(monkeypatch):
+    """Return a list that gets the number of queries of each attention with a compact mask."""
+    attention = import_module("pinfold.engines.transformers.attention")
+    passes = []
+
+    def record(attend, query, *arguments, **options):
+        passes.append(query.shape[-2])
+        return attend(query, *arguments, **options)
+
+    for name in "attend_with_shifting_mask", "attend_with_causal_bias":
+        monkeypatch.setattr(attention, name, partial(record, getattr(attention, name)))
+    return passes
 
 
 @pytest.fixture(name="cache")
@@ -123,7 +143,7 @@ def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
     )
     for _ in range(2):
         cached.generate(PROMPT, max_new_tokens=1)
-    assert lengths == [150, PIECE_TOKENS, 22 - PIECE_TOKENS]
+    assert lengths == [150, PIECE_TOKENS, 21 - PIECE_TOKENS, 1]
 
 
 @pytest.mark.parametrize("hbm", [0, "1MiB"])
@@ -206,11 +226,20 @@ def test_each_lora_adapter_has_its_own_prefixes(cache):
     assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
 
 
+def stamp_only_identity(tensor):
+    stamp = import_module("pinfold.engines.identity.live_weights").Stamp
+    return stamp(id(tensor), 0, 0, tensor.dtype, (), "")
+
+
 @pytest.mark.parametrize(
     ("name", "fault", "test"),
     [
         ("SWITCHES", (), test_each_lora_adapter_has_its_own_prefixes),
-        ("_fingerprint_tensor_for_change_detection", id, test_changed_weights_cause_a_cache_miss),
+        (
+            "_fingerprint_tensor_for_change_detection",
+            stamp_only_identity,
+            test_changed_weights_cause_a_cache_miss,
+        ),
     ],
 )
 def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
@@ -219,6 +248,13 @@ def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
     monkeypatch.setattr(import_module("pinfold.engines.identity.live_weights"), name, fault)
     with pytest.raises(AssertionError):
         test(cache)
+
+
+@pytest.fixture(name="own_fingerprints")
+def own_fingerprints_fixture(tmp_path, monkeypatch):
+    """Keep the hashes of real weights out of the user's cache folder."""
+    name = "pinfold.engines.identity.fingerprints.find_fingerprint_folder"
+    monkeypatch.setattr(name, lambda: tmp_path / "fingerprints")
 
 
 def read_examples(page):
@@ -233,6 +269,7 @@ def read_examples(page):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("own_fingerprints")
 def test_guides_questions_and_chat_hit(tmp_path, monkeypatch, capsys):
     lines = iter(["Is it open at noon? " * 8, "And at ten?", ""])
     program = "".join(read_examples("docs/engines/transformers.md"))
@@ -241,12 +278,14 @@ def test_guides_questions_and_chat_hit(tmp_path, monkeypatch, capsys):
     assert re.findall(r"(\d+) tokens cached", capsys.readouterr().out) == ["0", "128", "128", "192"]
 
 
+@pytest.mark.usefixtures("own_fingerprints")
 def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
     program = read_examples("README.md")[0]
+    assert f'" * {REPEATS} + "A"' in program, "`benchmarks.transformers_prefix` times this prompt"
     monkeypatch.chdir(tmp_path)
     for _ in range(2):
-        exec(program, {})  # noqa: S102
-    cold, warm = [line.split(" ", 1) for line in capsys.readouterr().out.splitlines()]
+        exec(program.replace(f"* {REPEATS}", "* 22"), {})  # noqa: S102
+    cold, warm = re.findall(r"(\d+) tokens cached, [\d.]+ s: (.*)", capsys.readouterr().out)
     assert (cold[0], warm[0], warm[1]) == ("0", "128", cold[1])
 
 

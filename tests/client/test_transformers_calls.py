@@ -21,6 +21,7 @@ from tests.support.architectures import (
     ask,
     build_model,
     draw_tokens,
+    make_inputs,
     press_ctrl_c,
 )
 
@@ -114,3 +115,19 @@ def test_threads_share_one_prefix_cache(cache, name):
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda prompt: ask(cached, prompt), QUESTIONS * 2))
     assert ask(cached, QUESTIONS[-1]).hit == 128
+
+
+@pytest.mark.parametrize("name", ["Qwen3-VL", "Qwen3.5"])
+def test_other_call_after_the_prefill_changes_nothing(cache, monkeypatch, name):
+    """Qwen's calls leave their offsets on the model, one for each row."""
+    cached = make_prefix_cache(build_model(name), cache)
+    prompt = draw_tokens(90, seed=0)
+    ask(cached, prompt)
+    generate = type(cached.model).generate
+
+    def generate_after_a_batch(self, *arguments, **options):
+        generate(self, **make_inputs([5, 6, 7], [8, 9]), max_new_tokens=1)
+        return generate(self, *arguments, **options)
+
+    monkeypatch.setattr(type(cached.model), "generate", generate_after_a_batch)
+    assert ask(cached, prompt).hit == 64

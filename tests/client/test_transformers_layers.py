@@ -16,6 +16,7 @@ import pinfold
 from pinfold.engines.transformers import layers
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
+    compact_passes_fixture,
     list_engine_warnings,
     make_prefix_cache,
     short_pieces,
@@ -48,11 +49,12 @@ def wrap_model(name, cache, **settings):
 @pytest.mark.parametrize(
     "name", [*POPULAR, *[pytest.param(name, marks=pytest.mark.slow) for name in OTHERS]]
 )
-def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog):
+def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog, compact_passes):
     with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
         chat = ask(wrap_model(name, cache), FIRST, reply=10)
     with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
         cached = wrap_model(name, cache)
+        compact_passes.clear()
         hits = [
             ask(cached, SECOND).hit,
             ask(cached, THIRD, do_sample=True, num_return_sequences=2).hit,
@@ -61,6 +63,10 @@ def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog):
     past = import_module("transformers").DynamicCache(config=cached.model.config)
     is_recurrent = any(hasattr(layer, "conv_states") for layer in past.layers)
     assert hits == ([64, 96, 128] if is_recurrent else [96, 96, 144])
+    has_attention = any(hasattr(layer, "keys") for layer in past.layers)
+    assert bool(compact_passes) == (
+        has_attention and cached.model.config._attn_implementation == "sdpa"
+    )
     assert list_engine_warnings(caplog) == []
 
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
-from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 import torch
 
 from pinfold.backends.tensors import Streams, is_dense
-from pinfold.engines.identity.model import Unidentified, hash_json_value
+from pinfold.engines.identity.model import LOG, Unidentified, hash_json_value
+from pinfold.engines.identity.tensor_hashes import TensorHasher
 from pinfold.engines.versions import require_attributes
 
 SAMPLES: Final = 16
@@ -26,16 +26,30 @@ SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_ada
 """Module attributes with which PEFT changes the output without changing a tensor."""
 SCRATCH: Final = ("rope_deltas", "long_inv_freq")
 """Tensor attributes in which transformers keeps a result of an earlier forward pass."""
+WRAPPED: Final = frozenset({"base_model", "model", "base_layer", "original_module"})
+"""The attributes in which PEFT's modules keep a part of the base model. All others are adapters."""
 FOUR_BIT_TENSOR: Final = "bitsandbytes.nn.modules.Params4bit"
+
+
+class Stamp(NamedTuple):
+    """A value that changes with every write to a tensor that torch counts, and with some others."""
+
+    identity: int
+    address: int
+    version: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    samples: str
 
 
 class Fingerprint(NamedTuple):
     digest: str
     """A hash of the weights and the adapter state, which is the same in every process."""
-    stamps: dict[str, tuple[Any, ...]]
-    """For each tensor, a value that changes with every write that torch counts."""
+    stamps: dict[str, Stamp]
     switches: list[tuple[Any, dict[str, Any]]]
     """PEFT's modules, each with the values of its `SWITCHES`."""
+    revision: str = ""
+    """The name that stands for the base weights' unsampled values, or "" if all are hashed."""
 
     def have_adapters_switched(self) -> bool:
         """Compare only the adapter state, which is fast enough for every token."""
@@ -46,11 +60,16 @@ class LiveWeights:
     """A fingerprint of a model's parameters, buffers and other tensors.
 
     Each tensor is hashed once, and again when its address, version or sampled values change.
+    With `revision`, the base weights are only sampled, until one of them changes.
     """
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: Any, revision: str = "", *, remembers: bool = False) -> None:
         self._model = model
-        self._hashes: dict[tuple[Any, ...], str] = {}
+        self._revision = revision
+        self._named_stamps: set[Stamp] | None = None
+        """The stamps that the base weights had at first, when `revision` named them."""
+        self._remembers = remembers
+        self._hashes: dict[Stamp, str] = {}
 
     def fingerprint(self) -> Fingerprint:
         """Return the fingerprint of the model's current weights and adapter state.
@@ -60,11 +79,13 @@ class LiveWeights:
         tensors = {}
         modules = []
         adapter_switches = []
+        peft_modules = set()
         for name, module in self._model.named_modules(remove_duplicate=False):
             _check_module(module)
             settings = _copy_switches(module)
-            if type(module).__module__.startswith("peft.") and settings:
-                adapter_switches.append((module, dict(settings)))
+            if type(module).__module__.startswith("peft."):
+                peft_modules.add(name)
+                adapter_switches += [(module, dict(settings))] if settings else []
             for field, value in _list_weights(module):
                 if isinstance(value, torch.Tensor):
                     tensors[f"{name}.{field}"] = value
@@ -77,18 +98,58 @@ class LiveWeights:
             name: _fingerprint_tensor_for_change_detection(tensor)
             for name, tensor in tensors.items()
         }
+        named = self._select_named_stamps(tensors, stamps, peft_modules)
+        hashes = self._hash_tensors(
+            {stamp: tensors[name] for name, stamp in stamps.items() if stamp not in named}
+        )
+        hashes |= {stamp: f"{stamp.dtype} {stamp.shape} {stamp.samples}" for stamp in named}
+        digest = hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
+        return Fingerprint(digest, stamps, adapter_switches, self._revision if named else "")
+
+    def _select_named_stamps(
+        self, tensors: dict[str, Any], stamps: dict[str, Stamp], peft_modules: set[str]
+    ) -> set[Stamp]:
+        """Return the stamps of the base weights, unless `revision` is missing or out of date."""
+        if not self._revision:
+            return set()
+        base = {
+            stamps[name]
+            for name, tensor in tensors.items()
+            if isinstance(tensor, torch.nn.Parameter) and not _is_adapter(name, peft_modules)
+        }
+        if self._named_stamps is None:
+            self._named_stamps = base
+        elif self._named_stamps != base:
+            self._named_stamps = set()  # it never equals the base weights again
+        return self._named_stamps
+
+    def _hash_tensors(self, tensors: dict[Stamp, Any]) -> dict[Stamp, str]:
         hashes = self._hashes
-        if changed := {
-            stamp: tensors[name] for name, stamp in stamps.items() if stamp not in hashes
-        }:
+        if changed := {stamp: each for stamp, each in tensors.items() if stamp not in hashes}:
+            # Only the first weights are saved, or each step of a training run would be.
+            hasher = TensorHasher(remembers=self._remembers)
+            self._remembers = False
             Streams(changed.values()).wait()
             with ThreadPoolExecutor(4) as threads:
-                hashes = hashes | dict(
-                    zip(changed, threads.map(_hash_tensor, changed.values()), strict=True)
+                digests = threads.map(hasher.hash_tensor, changed.values())
+                hashes = hashes | dict(zip(changed, digests, strict=True))
+            if hasher.failure:
+                LOG.warning(
+                    "pinfold: each process hashes the weights itself: %s; set XDG_CACHE_HOME to a "
+                    "writable folder",
+                    hasher.failure,
                 )
-        self._hashes = {stamp: hashes[stamp] for stamp in stamps.values()}
-        digest = hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
-        return Fingerprint(digest, stamps, adapter_switches)
+        self._hashes = {stamp: hashes[stamp] for stamp in tensors}
+        return dict(self._hashes)
+
+
+def _is_adapter(tensor_name: str, peft_modules: set[str]) -> bool:
+    """Return whether the nearest PEFT module above a tensor has it outside of what it wraps."""
+    parts = tensor_name.split(".")
+    for depth in reversed(range(len(parts)) if peft_modules else range(0)):
+        if ".".join(parts[:depth]) in peft_modules:
+            return parts[depth] not in WRAPPED
+    return False
 
 
 def _check_module(module: Any) -> None:
@@ -149,20 +210,14 @@ def _check_peft_layer(layer: Any) -> None:
         require_attributes("PEFT", layer, "scaling", "lora_variant")
 
 
-def _fingerprint_tensor_for_change_detection(tensor: Any) -> tuple[Any, ...]:
+def _fingerprint_tensor_for_change_detection(tensor: Any) -> Stamp:
     sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
     version = 0 if tensor.is_inference() else tensor._version
-    return (
+    return Stamp(
         id(tensor),
         tensor.data_ptr(),
         version,
         tensor.dtype,
-        tensor.shape,
+        tuple(tensor.shape),
         repr(sample.tolist()),  # as text, because NaN is not equal to itself
     )
-
-
-def _hash_tensor(tensor: Any) -> str:
-    hasher = sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    hasher.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy())
-    return hasher.hexdigest()

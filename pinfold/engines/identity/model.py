@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from pinfold.engines.identity.fingerprints import find_fingerprint_folder, read_fingerprint
 from pinfold.settings.files import read_text
 from pinfold.system.clock import wall_time_ns
 
@@ -57,6 +58,7 @@ SETTLED_NS: Final = 2_000_000_000
 """The minimum age of a file whose fingerprint is cached. Timestamps are coarse, so a younger file
 could change again without getting a new one.
 """
+HASH_DIGITS: Final = 32
 LOG: Final = logging.getLogger("pinfold.engines.identity")
 SECRET_PART: Final = "model_loader_extra_config"
 """In vLLM and SGLang, it can hold the credentials of a checkpoint's storage."""
@@ -301,11 +303,9 @@ def _hash_files(file_stats: Stamps, log: logging.Logger) -> str:
 @lru_cache(1_024)
 def _hash_files_cached(file_stats: Stamps, log: logging.Logger) -> str:
     """Hash a checkpoint once for all processes that share the cache folder."""
-    folder = Path(
-        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pinfold", "fingerprints"
-    )
+    folder = find_fingerprint_folder()
     entry = folder / hash_json_value(file_stats)
-    if fingerprint := _read_fingerprint(entry):
+    if fingerprint := read_fingerprint(entry, HASH_DIGITS):
         return fingerprint
     with ExitStack() as stack:
         file = None
@@ -319,7 +319,7 @@ def _hash_files_cached(file_stats: Stamps, log: logging.Logger) -> str:
                 "writable folder",
                 error,
             )
-        if fingerprint := _read_fingerprint(entry):
+        if fingerprint := read_fingerprint(entry, HASH_DIGITS):
             return fingerprint
         fingerprint = _hash_files(file_stats, log)
         with suppress(OSError):  # a full disk only costs the next process time
@@ -327,13 +327,6 @@ def _hash_files_cached(file_stats: Stamps, log: logging.Logger) -> str:
                 file.truncate(0)
                 file.write(fingerprint.encode())
     return fingerprint
-
-
-def _read_fingerprint(entry: Path) -> str:
-    with suppress(OSError, UnicodeError):
-        if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
-            return cached
-    return ""
 
 
 def extract_model_config_fields(config: Any) -> Any:
@@ -350,9 +343,8 @@ def extract_model_config_fields(config: Any) -> Any:
 
 def hash_json_value(value: Any) -> str:
     """Return a 128-bit hash of JSON-like data that is the same in every process."""
-    return sha256(json.dumps(value, sort_keys=True, default=_to_json_value).encode()).hexdigest()[
-        :32
-    ]
+    text = json.dumps(value, sort_keys=True, default=_to_json_value)
+    return sha256(text.encode()).hexdigest()[:HASH_DIGITS]
 
 
 def _hide_secrets(parts: Mapping[str, Any]) -> dict[str, Any]:

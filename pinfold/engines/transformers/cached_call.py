@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -16,7 +17,7 @@ from attrs import evolve
 
 from pinfold.client.keys import chain_keys
 from pinfold.core.ids import Key, Layout
-from pinfold.engines.transformers.costs import PIECE_TOKENS, is_prefix_worth_using
+from pinfold.engines.transformers.costs import MASK_ENTRIES_MAX, PIECE_TOKENS, is_prefix_worth_using
 from pinfold.engines.transformers.layers import (
     TOKEN_DIM,
     Tensors,
@@ -146,7 +147,9 @@ class CachedCall:
 
     def generate(self, generate: Callable[..., Any]) -> Any:
         """Return the result of `generate`, which has all its arguments except the cache."""
-        self._model.reset_position_offset()
+        paddings = self._prompt.paddings[:: self._prompt.samples]
+        positions = self._model.make_position_arguments(paddings, self._prompt.width)
+        generate = partial(generate, **positions)
         if self._prompt.is_single:
             return self._generate_and_store(generate)
         if not self._chain:
@@ -234,9 +237,14 @@ class CachedCall:
             self._prefilled_tokens = stop
 
     def _prefill_all_but_last_piece(self) -> None:
-        """Continue unpadded sequences after a prefix, because `generate` would take one pass."""
-        while 0 < (start := self._prefilled_tokens) < self._prompt.width - PIECE_TOKENS:
-            stop = start + PIECE_TOKENS
+        """Continue unpadded sequences after a prefix, because `generate` would take one pass.
+
+        It also pays for its mask, so it gets only a few tokens of a long prompt.
+        """
+        width = self._prompt.width
+        last_tokens = max(1, min(PIECE_TOKENS, MASK_ENTRIES_MAX // width))
+        while 0 < (start := self._prefilled_tokens) < width - last_tokens:
+            stop = min(start + PIECE_TOKENS, width - 1)
             self._model.prefill(self._past, [row[start:stop] for row in self._prompt.rows], start)
             self._prefilled_tokens = stop
 

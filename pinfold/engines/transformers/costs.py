@@ -1,7 +1,8 @@
 """Estimates whether continuing after a prefix is faster than computing the whole prompt.
 
-With an empty cache, transformers' default attention uses a causal kernel. After a prefix it needs a
-mask, which slows all remaining tokens. Costs are one layer's multiplications, fitted on a CPU.
+With an empty cache, transformers' default attention uses a causal kernel. After a prefix, even a
+compact mask (`attention.py`) is somewhat slower. Costs are one layer's multiplications, fitted on
+a CPU.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ from pinfold.engines.transformers.layers import CacheFormat
 
 PIECE_TOKENS: Final = 1_024
 """The longest pass after a prefix. Its mask has this many entries for each token before it."""
+MASK_ENTRIES_MAX: Final = 2**20
+"""The largest mask that is left to `generate`. Reading it costs about as much as another pass."""
 SHORT_TOKENS: Final = 2_048
 """A prefix is always used if at most this many tokens follow it."""
 MATRICES_PER_LAYER: Final = 10
 """A usual layer's active weights, in squares of the hidden size."""
-MASKED_ATTENTION_FACTOR: Final = 1.2
-MASK_ENTRY_COST: Final = 450
+MASKED_ATTENTION_FACTOR: Final = 1.1
+MASK_ENTRY_COST: Final = 60
 
 
 def is_prefix_worth_using(config: Any, layers: CacheFormat, prefix: int, total: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import nullcontext
 from logging import Logger
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ from pinfold.engines.identity import (
     hash_json_value,
 )
 from pinfold.engines.identity.live_weights import Fingerprint, LiveWeights
+from pinfold.engines.transformers.attention import CompactMasks
 from pinfold.engines.transformers.attributes import (
     Attributes,
     find_edited_attributes,
@@ -48,11 +50,11 @@ class ModelState(NamedTuple):
 class LiveModel:
     """A model that its program may change at any time."""
 
-    def __init__(self, model: Any, engine: str, log: Logger) -> None:
+    def __init__(self, model: Any, engine: str, log: Logger, revision: str = "") -> None:
         self._model = model
         self._engine = engine
         self._log = log
-        self._weights = LiveWeights(model)
+        self._weights = LiveWeights(model, revision, remembers=True)
         # PEFT and `torch.compile` wrap the model.
         bases = [
             each for each in model.modules() if isinstance(each, _transformers.PreTrainedModel)
@@ -68,6 +70,7 @@ class LiveModel:
         return self._model.config.get_text_config(decoder=True)
 
     def forget_weights(self) -> None:
+        """Hash all weights at the next call, also those that a revision has named."""
         self._weights = LiveWeights(self._model)
 
     def identify(self) -> ModelState:
@@ -79,11 +82,18 @@ class LiveModel:
             past = self.make_past()
             check_version_supports_layers(past)
             self.prefill(past, [[0]], start=0)
-            identity = Identity(LOCAL, parts, lambda: Weights(LOCAL, weights.digest), log=self._log)
+            identity = self._make_identity(weights, parts)
             limit = find_token_limit(parts["config"])
             state = ModelState(digest, weights, identity, CacheFormat(past), limit)
             self.latest_state = state
         return state._replace(weights=weights)
+
+    def _make_identity(self, weights: Fingerprint, parts: dict[str, Any]) -> Identity:
+        name = Weights(LOCAL, weights.digest)
+        if weights.revision:
+            name = Weights(str(self._base.name_or_path) or LOCAL, weights.revision)
+            parts = parts | {"tensors": weights.digest}
+        return Identity(name.model, parts, lambda: name, log=self._log)
 
     def has_changed_since(self, state: ModelState) -> bool:
         """Return whether the identity differs, or a weight was written, even if it was restored."""
@@ -137,10 +147,15 @@ class LiveModel:
         arguments = {name: value for name, value in optional.items() if name in self._arguments}
         arguments[self.cache_argument] = past
         ids = torch.tensor(rows, device=device)
-        with torch.no_grad():
+        with torch.no_grad(), CompactMasks() if start else nullcontext():
             self._model(input_ids=ids, use_cache=True, **arguments)
 
-    def reset_position_offset(self) -> None:
-        """Clear the last image's offset, which Qwen adds to a call that starts with a cache."""
-        if hasattr(self._base.base_model, "rope_deltas"):
-            self._base.base_model.rope_deltas = None
+    def make_position_arguments(self, paddings: list[int], width: int) -> dict[str, Any]:
+        """Return the arguments of `generate` that keep it from reading another call's state.
+
+        After a prefix, Qwen would add the offset that the latest call has left on the model.
+        """
+        if not hasattr(self._base.base_model, "rope_deltas"):
+            return {}
+        positions = torch.arange(width) - torch.tensor(paddings)[:, None]
+        return {"position_ids": positions.clamp(min=0).to(self._model.device)}

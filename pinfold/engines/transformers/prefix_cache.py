@@ -1,6 +1,6 @@
 """A persistent prefix cache for `generate()` of Hugging Face transformers.
 
-    with pinfold.LocalCache(ssd="10GiB", path="kv-cache") as cache:
+    with pinfold.LocalCache(ssd="10GiB", path="kv-cache", busy_ok=True) as cache:
         cached = PrefixCache(model, cache)
         output = cached.generate(**inputs, max_new_tokens=20)
 
@@ -54,16 +54,25 @@ class PrefixCache:
     `chunk_tokens`, under `tenant`. The constructor hashes the weights, so create one object per
     model and keep it.
 
-    Several threads may call `generate` while the model stays the same. If any thread changes the
-    weights or adapters, hold one lock around each change and each call. Models with LongRoPE, and
-    Qwen's models that also get images, change themselves and need that lock too. A call that
-    notices a change stores nothing more.
+    `revision` names the base weights of the model's name or path, which are then only sampled. It
+    saves their download from a GPU. Change it whenever those weights change.
+
+    Several threads may call `generate` while the model stays the same, except on MPS. If any
+    thread changes the weights or adapters, hold one lock around each change and each call. Models
+    with LongRoPE, and Qwen's models that also get images, change themselves and need that lock too.
+    A call that notices a change stores nothing more.
 
     For `transformers.pipeline`, assign `model.generate = cached.generate` and pass the model.
     """
 
     def __init__(
-        self, model: Any, cache: Connection, *, chunk_tokens: int = 64, tenant: str = "default"
+        self,
+        model: Any,
+        cache: Connection,
+        *,
+        chunk_tokens: int = 64,
+        tenant: str = "default",
+        revision: str = "",
     ) -> None:
         if not (hasattr(model, "generate") and hasattr(model, "named_modules")):
             raise TypeError(
@@ -76,7 +85,7 @@ class PrefixCache:
             )
         if type(chunk_tokens) is not int or chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be a positive integer, got {chunk_tokens!r}")
-        check_options_are_strings(tenant=tenant)
+        check_options_are_strings(tenant=tenant, revision=revision)
         engine = check_version("transformers", _transformers.__version__, TESTED, LOG)
         require_attributes(
             engine, model, "_prepare_generation_config", "config._attn_implementation"
@@ -94,8 +103,9 @@ class PrefixCache:
         """Prompt tokens that the latest `generate` call of any thread loaded from the cache."""
         self._warned: set[str] = set()
         self._known = KnownChunks(cache)
-        self._live_model = LiveModel(model, engine, LOG)
-        self.refresh()
+        self._live_model = LiveModel(model, engine, LOG, revision)
+        if not self._try_to_identify() and revision:
+            self._live_model.forget_weights()  # they could now change without being noticed
         log_data_path(cache, LOG)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute name
@@ -113,16 +123,21 @@ class PrefixCache:
         return None if state is None else state.identity
 
     def refresh(self) -> None:
-        """Hash all weights again.
+        """Hash all weights again. From now on, `revision` does not apply.
 
         Needed only after changing part of a tensor in a way that torch does not track: through
         `.data` or NumPy, or in a model that was created in inference mode.
         """
         self._live_model.forget_weights()
+        self._try_to_identify()
+
+    def _try_to_identify(self) -> bool:
         try:
             self._live_model.identify()
         except (Uncacheable, Unidentified) as reason:
             self._warn_once(f"running uncached: {reason}")
+            return False
+        return True
 
     def generate(self, inputs: Any = None, generation_config: Any = None, **options: Any) -> Any:
         """Generate with the cache, with the same arguments and result as `model.generate`.

@@ -36,6 +36,8 @@ class Prompt(NamedTuple):
     """The length of each row, with its padding."""
     rows: list[list[int]]
     """For each sequence, its tokens after the padding."""
+    samples: int
+    """The number of sequences for each row of the input."""
 
     @property
     def is_single(self) -> bool:
@@ -77,6 +79,7 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
         paddings=[padding for padding in paddings for _ in samples],
         width=ids.shape[1],
         rows=[row for row in rows for _ in samples],
+        samples=len(samples),
     )
 
 
