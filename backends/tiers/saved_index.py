@@ -12,9 +12,9 @@ import struct
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from attrs import frozen
 
@@ -22,8 +22,10 @@ from pinfold.backends.tier import Found
 from pinfold.backends.tiers.files import FILE_MODE
 from pinfold.core.ids import CopyId
 from pinfold.core.plain import PlainError
-from pinfold.packing import Packer
 from pinfold.system.progress import report_progress
+
+if TYPE_CHECKING:
+    from pinfold.packing import Packer
 
 INDEX_NAME: Final = "run-0000000000000000.part"
 """Named like an unfinished run file, which older releases delete when they open the folder.
@@ -32,7 +34,6 @@ The index has the keys of the groups, so it must not outlive a purge after a rol
 """
 PAGE_FILES: Final = 1_024
 _PAGE_HEAD: Final = struct.Struct("<QI")
-_PAGE: Final = Packer(tuple[Found, ...])
 
 
 @frozen
@@ -53,7 +54,7 @@ class SavedIndex:
                 page = bytes(rest[:length])
                 if _compute_checksum(mark, page) != checksum:
                     break
-                entries.update({found.copy: found for found in _PAGE.decode(page)})
+                entries.update({found.copy: found for found in _get_packer().decode(page)})
                 rest = rest[length:]
                 report_progress()
         return entries
@@ -71,9 +72,16 @@ def write_index(directory: Path, mark: str, files: Sequence[Found]) -> None:
     """Save the headers of published files. Raises OSError, and may then leave the first pages."""
     with open(directory / INDEX_NAME, "wb", opener=partial(os.open, mode=FILE_MODE)) as index:
         for start in range(0, len(files), PAGE_FILES):
-            page = _PAGE.encode(tuple(files[start : start + PAGE_FILES]))
+            page = _get_packer().encode(tuple(files[start : start + PAGE_FILES]))
             index.write(_PAGE_HEAD.pack(len(page), _compute_checksum(mark, page)) + page)
             report_progress()
+
+
+@cache
+def _get_packer() -> Packer:
+    from pinfold.packing import Packer  # a cache in memory works without msgspec
+
+    return Packer(tuple[Found, ...])
 
 
 def _compute_checksum(mark: str, page: bytes) -> int:

@@ -64,8 +64,6 @@ class SsdTier(FileTier):
         self._files.lock(LOCK_NAME)
         try:
             self._index = read_index(self._files.directory)
-            with suppress(TierError):  # a purge tries again
-                self._remove_index()
             self._recover_files()
         except BaseException:
             self.close()
@@ -119,6 +117,8 @@ class SsdTier(FileTier):
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=marked, used=used)
         self._claimed = True
+        with suppress(TierError):  # a purge tries again
+            self._remove_index()
 
     def release(self, instance: Instance) -> None:
         if not self._claimed:

@@ -77,6 +77,7 @@ def fill(folder, mark=MARK, tenant="t"):
 
 def scan(folder):
     tier = SsdTier(folder)
+    tier.claim(MARK, marked=True, used=True)
     assert not (folder / INDEX_NAME).exists()
     report = tier.scan(verify_bytes=False)
     tier.close()
