@@ -128,13 +128,6 @@ class _Direction:
         return engine.make_stream_current() if isinstance(engine, CudaCopyEngine) else nullcontext()
 
 
-def resolve_device(device: str) -> str:
-    """Return a name that means in every thread what `device` means in the calling one."""
-    if device == "cuda" and _cuda.is_available():
-        return f"cuda:{_cuda.current_device()}"
-    return device
-
-
 class HbmTier(VolatileTier):
     """A tier in device memory, with the same slot layout as `DramTier`.
 

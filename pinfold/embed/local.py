@@ -123,12 +123,16 @@ class LocalCache(Connection):
         }
         loaded = load({**values, **(settings or {})}).settings
         folder = None if path is None else Path(path).expanduser().absolute()
-        loaded = _name_current_device(loaded)  # it is per thread, so find it in the caller's
+        options = loaded, open_disk, config
+        if busy_ok and folder is not None and (shared := FOLDERS.join(folder, self, options)):
+            run_to_completion(partial(self._use_shared_loop, shared), lambda _: self.close())
+            return
+        # Create the HBM tier in the caller's thread, because the current device is per thread.
+        hbm_tier = _make_hbm_tier(loaded)
 
         def start_loop(path: Path | None) -> Loop:
             is_fallback = path != folder
             used = evolve(loaded, node=evolve(loaded.node, ssd_bytes=0)) if is_fallback else loaded
-            hbm_tier = _make_hbm_tier(used)
 
             def make_wire(identity: str) -> _LocalWire:
                 return _LocalWire(Peer(identity), used, path, open_disk, hbm_tier)
@@ -141,12 +145,14 @@ class LocalCache(Connection):
             if folder is None:
                 Connection.__init__(self, start_loop(None))
                 return
-            options = loaded, open_disk, config
-            self._shared = FOLDERS.open(folder, self, options, start_loop, busy_ok=busy_ok)
-            Connection.__init__(self, self._shared.loop)
-            self._finalizer.detach()
+            self._use_shared_loop(FOLDERS.open(folder, self, options, start_loop, busy_ok=busy_ok))
 
         run_to_completion(start, lambda _: self.close())
+
+    def _use_shared_loop(self, shared: SharedLoop) -> None:
+        self._shared = shared
+        Connection.__init__(self, shared.loop)
+        self._finalizer.detach()
 
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
         """Flush memory to the disk tier, if there is one, and shut down.
@@ -172,15 +178,6 @@ class LocalCache(Connection):
                 "in that process, or close both caches and open the folder again"
             )
         return super().purge(tenant, model, revision=revision, timeout_ms=timeout_ms)
-
-
-def _name_current_device(settings: Settings) -> Settings:
-    if settings.node.hbm_bytes < SLOT_BYTES:
-        return settings
-    from pinfold.backends.tiers.hbm import resolve_device
-
-    device = resolve_device(settings.node.device)
-    return evolve(settings, node=evolve(settings.node, device=device))
 
 
 def _make_hbm_tier(settings: Settings) -> HbmTier | None:

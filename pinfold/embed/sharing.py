@@ -104,8 +104,12 @@ class _Folders:
             self._opened[key] = _Opened(weakref.ref(shared), weakref.ref(shared.loop))
             return shared
 
-    def _join(self, key: Path, user: object, options: object) -> SharedLoop | None:
+    def join(self, folder: Path, user: object, options: object) -> SharedLoop | None:
         """Return the running cache of a folder, or wait until a closing one has released it."""
+        with self._lock:
+            return self._join(folder.resolve(), user, options)
+
+    def _join(self, key: Path, user: object, options: object) -> SharedLoop | None:
         if key not in self._opened:
             return None
         shared = self._opened[key].shared()
