@@ -80,6 +80,7 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     """
     world = DirectoryHarness(N1, N2)
     copy = world.put("G", N1)
+    world.pin("G")  # an idle sole copy would return at once, with the process that has it
     old_incarnation = world.incarnation_of(N1)
     world.expire_node_lease(N1)
     # The same process rejoins with its memory intact.
