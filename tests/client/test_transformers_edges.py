@@ -213,7 +213,7 @@ def test_each_loaded_layer_is_freed_before_the_next_is_copied(cache, monkeypatch
     monkeypatch.setattr(layers.TensorFormat, "allocate", allocate_and_track)
     monkeypatch.setattr(mlp, "forward", count_and_forward)
     cached.generate(**make_inputs(prompt), max_new_tokens=1)
-    assert remaining == [6, 4, 2, 0]
+    assert remaining == [6, 4, 2, 0] + [0] * 4  # the last token has a pass of its own
 
 
 def test_window_that_never_fills_keeps_no_history(cache, monkeypatch):

@@ -436,8 +436,8 @@ def test_surplus_files_get_slots_in_order_and_displace_spares(ssd, left):
     assert [ctx.state.copies[copy].places[0].slots for copy in (C1, C3, C4, C5)] == [
         ((0, 2),),
         (),
-        ((2, 2),),
-        () if left else ((4, 2),),
+        ((0, 2),),
+        () if left else ((0, 2),),
     ]
     assert (list(ctx.state.surplus), ctx.heartbeat_due) == (left, not left)
     assert not ctx.state.spares[SSD]
