@@ -19,6 +19,7 @@ from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from pinfold.processes.probe import find_free_port
+from pinfold.verify.promises.records import is_absent
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
 from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
@@ -44,7 +45,7 @@ def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     assert state.nodes[N1].incarnation > last_incarnation
     assert not state.nodes[N1].alive
     [copy] = state.copies[group_id_of("A")]
-    assert (copy.id, copy.absent) == (first, True)
+    assert (copy.id, is_absent(state, copy)) == (first, True)
 
 
 @pytest.fixture(name="cluster")
