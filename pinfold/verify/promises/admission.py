@@ -61,13 +61,21 @@ def _is_open(step: Step, node: Node, spec: commands.Spec) -> bool:
     return spec.slots <= min(node.capacity, node.group_slots or node.capacity)
 
 
+def _is_avoided(step: Step, name: NodeName) -> bool:
+    """Return whether a put's caller avoids a node. A failure at another address does not count."""
+    put = step.event
+    address = step.before.nodes[name].address
+    has_moved = dict(put.failed_at).get(name, address) != address
+    return name in (put.avoid, *step.cut_off) or (name in put.unreachable and not has_moved)
+
+
 def _list_roomy_nodes(step: Step, watermark: int) -> list[NodeName]:
     """Return the nodes that the caller reaches, and that its put leaves within a watermark."""
     put = step.event
     return [
         node.name
         for node in _list_open_nodes(step, put.spec)
-        if node.name not in (put.avoid, *put.unreachable, *step.cut_off)
+        if not _is_avoided(step, node.name)
         if (step.before.used.get(node.name, 0) + put.spec.slots) * 1000 <= watermark * node.capacity
     ]
 
@@ -76,7 +84,7 @@ def _list_roomy_nodes(step: Step, watermark: int) -> list[NodeName]:
 def check_put_avoids_unreachable_nodes(step: Step) -> None:
     """CAP-2: a put goes to a node that its caller avoids only if no other has space."""
     put = step.event
-    if not put.wait and step.answer.node in (put.avoid, *put.unreachable, *step.cut_off):
+    if not put.wait and _is_avoided(step, step.answer.node):
         roomy = _list_roomy_nodes(step, watermark=1000)
         require(not roomy, "CAP-2", "{} passes over {}", put, roomy)
 

@@ -324,7 +324,10 @@ def check_change_records_absence(step: Step) -> None:
             name = old.node
             is_compared = type(step.event) is reports.Inventory and step.event.node == name
             is_compared |= type(step.event) is Tick and name in step.before.inventories.comparing
-            require(is_compared, "COPY-2", "{} is trusted without an inventory", new.id)
+            if new.role is old.role:
+                require(is_compared, "COPY-2", "{} is trusted without an inventory", new.id)
+            else:
+                require(is_compared, "MOVE-2", "the unconfirmed {} changes its role", new.id)
 
 
 @on_change()

@@ -135,7 +135,9 @@ class Draw:
             given.setdefault("relay_blocks", self.number % 3)
             given.setdefault("left_ms", self.number % 4 * 40_000)
         if kind is commands.Create:
-            given.setdefault("failed_at", ())  # a simulated node keeps its address
+            node = self.run.world.shape.node_names[0]
+            failures = (), ((node, f"node/{node}"),), ((node, "node/moved"),)
+            given.setdefault("failed_at", failures[self.number % 3])
         if kind is requests.Read:
             given.setdefault("span", self.number % 3)
         if kind is commands.Evict:
