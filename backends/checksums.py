@@ -40,6 +40,13 @@ def find_fastest_crc32() -> Callable[..., int]:
     return crc32
 
 
+def start_xxh3_128(data: bytes) -> Any:
+    """Return a hasher like those of `hashlib`, which is wide enough to tell contents apart."""
+    from xxhash import xxh3_128
+
+    return xxh3_128(data)
+
+
 def _make_xxh3() -> Checksum:
     try:
         from xxhash import xxh3_64, xxh3_64_intdigest

@@ -7,8 +7,8 @@ from hashlib import sha256
 from typing import Any, Final
 
 import torch
-from xxhash import xxh3_128
 
+from pinfold.backends.checksums import start_xxh3_128
 from pinfold.engines.identity import fingerprints
 
 REMEMBERED_BYTES_MIN: Final = 64 * 1_024
@@ -40,12 +40,12 @@ class TensorHasher:
         except RuntimeError as error:  # the user has no home folder
             self.failure = error
             return compute(sha256)
-        entry = folder / compute(xxh3_128)
+        entry = folder / compute(start_xxh3_128)
         if digest := fingerprints.read_fingerprint(entry, SHA256_DIGITS):
             return digest
         digest = compute(sha256)
         # A write between the two passes must not give these bytes the name of others for good.
-        if self._remembers and compute(xxh3_128) == entry.name:
+        if self._remembers and compute(start_xxh3_128) == entry.name:
             try:
                 folder.mkdir(parents=True, exist_ok=True)
                 entry.write_text(digest, encoding="ascii")
