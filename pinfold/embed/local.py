@@ -132,6 +132,8 @@ class LocalCache(Connection):
 
         def start_loop(path: Path | None) -> Loop:
             is_fallback = path != folder
+            if is_fallback and hbm_tier is None and loaded.node.dram_bytes < SLOT_BYTES:
+                raise StoreBusy(f"another process has {folder} open: pass `dram` to do without it")
             used = evolve(loaded, node=evolve(loaded.node, ssd_bytes=0)) if is_fallback else loaded
 
             def make_wire(identity: str) -> _LocalWire:

@@ -66,6 +66,7 @@ class _Opened(NamedTuple):
 
     shared: weakref.ref[SharedLoop]
     loop: weakref.ref[Loop]
+    is_on_disk: bool
 
 
 class _Folders:
@@ -88,28 +89,34 @@ class _Folders:
     ) -> SharedLoop:
         """Start a cache on a folder. With `busy_ok`, join the open one, or fall back to memory."""
         with self._lock:
-            key = folder.resolve()
-            if busy_ok and (shared := self._join(key, user, options)):
+            if busy_ok and (shared := self.join(folder, user, options)):
                 return shared
+            key = folder.resolve()
             shared = None
             try:
                 shared = SharedLoop(start_loop(folder), user, options, None)
             except StoreBusy:
                 if not busy_ok:
                     raise
-            if shared is None:  # outside the handler, which keeps the failed attempt's memory
-                self._warn_once(key)
+            # This is outside the handler, which keeps the failed attempt's memory.
+            shared = shared or self._join(key, user, options)
+            if shared is None:
                 shared = SharedLoop(start_loop(None), user, options, folder)
+                self._warn_once(key)
             self._opened = {path: each for path, each in self._opened.items() if each.loop()}
-            self._opened[key] = _Opened(weakref.ref(shared), weakref.ref(shared.loop))
+            is_on_disk = shared.busy_folder is None
+            self._opened[key] = _Opened(weakref.ref(shared), weakref.ref(shared.loop), is_on_disk)
             return shared
 
     def join(self, folder: Path, user: object, options: object) -> SharedLoop | None:
-        """Return the running cache of a folder, or wait until a closing one has released it."""
+        """Return this process's cache on a folder. A free or deleted folder must be opened anew."""
         with self._lock:
-            return self._join(folder.resolve(), user, options)
+            key = folder.resolve()
+            is_open = key in self._opened and self._opened[key].is_on_disk and key.is_dir()
+            return self._join(key, user, options) if is_open else None
 
     def _join(self, key: Path, user: object, options: object) -> SharedLoop | None:
+        """Return the running cache of a folder, or wait until a closing one has released it."""
         if key not in self._opened:
             return None
         shared = self._opened[key].shared()

@@ -2,9 +2,11 @@
 
 import gc
 import os
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -115,6 +117,42 @@ def test_other_process_warns_once_and_caches_in_memory(tmp_path, kind):
     assert child.stdout.split() == ["child", "refused"] * 2
     assert child.stderr.count("caches in memory") == 1
     assert not list(tmp_path.rglob("*.blocks"))
+
+
+@contextmanager
+def open_in_other_process(folder):
+    program = "import sys, pinfold; c = pinfold.LocalCache('1MiB', '4MiB', sys.argv[1]); input('.')"
+    command = [sys.executable, "-c", program, folder]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        assert owner.stdout.read(1) == b"."
+        try:
+            yield
+        finally:
+            owner.communicate(b"\n")
+
+
+def test_cell_that_runs_again_gets_the_folder_once_it_is_free(tmp_path):
+    with open_in_other_process(tmp_path):
+        with pytest.raises(StoreBusy, match="pass `dram`"):
+            open_cache(tmp_path, dram=0)
+        in_memory = open_cache(tmp_path)
+        put(in_memory, "a")
+        with open_cache(tmp_path) as second:
+            assert list_hits(second, "a") == ["a"]
+    with in_memory, open_cache(tmp_path) as third:
+        put(third, "b")
+    with open_cache(tmp_path, busy_ok=False) as reopened:
+        assert list_hits(reopened, "ab") == ["b"]
+
+
+def test_cell_that_runs_again_replaces_a_deleted_folder(tmp_path):
+    folder = tmp_path / "folder"
+    with open_cache(folder):
+        shutil.rmtree(folder)
+        with open_cache(folder) as second:
+            put(second, "a")
+    with open_cache(folder, busy_ok=False) as reopened:
+        assert list_hits(reopened, "a") == ["a"]
 
 
 def test_finders_file_neither_warns_nor_blocks(tmp_path, capfd, caplog):
