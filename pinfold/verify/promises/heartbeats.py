@@ -262,8 +262,7 @@ def check_node_is_asked_to_erase(step: Step) -> None:
     """PURGE-2: a node is asked for the latest erasure, but only once all its copies are known."""
     link = step.after.membership.links[step.event.node]
     revision = 0
-    is_compared = step.event.node not in step.after.inventories.comparing
-    if link.ready and is_compared and not link.has_unknown_copies:
+    if link.ready and not link.has_unknown_copies:
         revision = max(step.after.purger.erasures.values(), default=0)
     require(step.answer.erase == revision, "PURGE-2", "{} does not erase {}", step.answer, revision)
 
