@@ -31,7 +31,7 @@ def test_site_menu_lists_each_page_once() -> None:
 
 
 EARLIER_RELEASE = re.compile(
-    r"\b(?:[Rr]eleases?|of|than|for|in|to|from) 0\.(\d)\b(?![.\d]| (?:m?s|GB))"
+    r"\b(?:[Rr]eleases?|of|than|for|in|to|from) 0\.([1-9]\d*)\b(?![.\d]| (?:m?s|GB))"
 )
 RELEASE_HISTORY = ROOT / "CHANGELOG.md", ROOT / "specs" / "compatibility.md"
 UPGRADE_STEPS = re.compile(r"(?ms)^## Rolling upgrade$.*")
