@@ -23,7 +23,7 @@ from tests.support.cuda_double import IS_REAL
 DEVICE = "cuda" if IS_REAL else "cpu"
 PROMPT = torch.randint(3, 100, (1, 150), generator=torch.Generator().manual_seed(0)).to(DEVICE)
 PIECE_TOKENS = 13
-REPEATS = 192
+REPEATS = 320
 """The sentences of the README's document. Its test takes fewer, which saves several seconds."""
 OPTIONS = {"max_new_tokens": 3, "return_dict_in_generate": True, "output_logits": True}
 SIZES = {
@@ -63,6 +63,7 @@ def single_torch_thread():
 def short_pieces(monkeypatch):
     """Let the short prompts of all tests take several passes after a hit."""
     monkeypatch.setattr("pinfold.engines.transformers.cached_call.PIECE_TOKENS", PIECE_TOKENS)
+    monkeypatch.setattr("pinfold.engines.transformers.attention.QUERY_TOKENS", 7)
     # As for real lengths, `generate` gets fewer tokens of a longer prompt.
     monkeypatch.setattr("pinfold.engines.transformers.cached_call.MASK_ENTRIES_MAX", 100)
 

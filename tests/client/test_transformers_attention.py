@@ -32,7 +32,7 @@ def draw_attention(rng):
     return tensors, torch.ones(batch, 1, rows, columns, dtype=torch.bool).tril(columns - rows)
 
 
-@pytest.mark.parametrize("name", ["attend_with_shifting_mask", "attend_with_causal_bias"])
+@pytest.mark.parametrize("name", ["attend_in_blocks", "attend_with_causal_bias"])
 def test_compact_mask_gives_the_plain_masks_result(name):
     rng = random.Random(0)
     for _ in range(20):

@@ -13,6 +13,8 @@ import torch
 from torch.nn.functional import scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
+from pinfold.engines.transformers.costs import QUERY_TOKENS
+
 
 class CompactMasks(TorchFunctionMode):
     """Replaces each plainly causal mask of one pass by a form that has no entry for each pair.
@@ -72,7 +74,20 @@ def _choose_attention(
     # Under autocast the dtypes can differ, which CUDA's kind of mask refuses.
     if query.is_cuda:
         return attend_with_causal_bias if query.dtype == key.dtype == value.dtype else None
-    return attend_with_shifting_mask if query.is_cpu else None
+    return attend_in_blocks if query.is_cpu else None
+
+
+def attend_in_blocks(
+    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, **options: Any
+) -> torch.Tensor:
+    """Give each block of queries only the keys that it sees. A CPU skips no masked pair."""
+    end = key.shape[-2] - query.shape[-2]
+    outputs = []
+    for block in torch.split(query, QUERY_TOKENS, dim=-2):
+        end += block.shape[-2]
+        seen = key[..., :end, :], value[..., :end, :]
+        outputs.append(attend_with_shifting_mask(block, *seen, **options))
+    return torch.cat(outputs, dim=-2)
 
 
 def attend_with_shifting_mask(

@@ -11,8 +11,13 @@ from typing import Any, Final
 
 from pinfold.engines.transformers.layers import CacheFormat
 
-PIECE_TOKENS: Final = 1_024
-"""The longest pass after a prefix. Its mask has this many entries for each token before it."""
+PIECE_TOKENS: Final = 2_048
+"""The longest pass after a prefix. Its mask has this many entries for each token before it.
+
+Each pass also copies the earlier tokens' KV, so shorter ones would take longer.
+"""
+QUERY_TOKENS: Final = 1_024
+"""The queries that attend together on a CPU. Each is also paired with the later ones."""
 MASK_ENTRIES_MAX: Final = 2**20
 """The largest mask that is left to `generate`. Reading it costs about as much as another pass."""
 SHORT_TOKENS: Final = 2_048
@@ -32,8 +37,7 @@ def is_prefix_worth_using(config: Any, layers: CacheFormat, prefix: int, total: 
     token_cost: int = MATRICES_PER_LAYER * config.hidden_size**2
     pair_cost: int = config.num_attention_heads * (keys.shape[-1] + values.shape[-1])
     masked_pair_cost = MASKED_ATTENTION_FACTOR * pair_cost + MASK_ENTRY_COST
-    # With a mask, a token is also paired with the later ones of its piece.
-    masked_pairs = rest * (prefix + total + PIECE_TOKENS) / 2
+    masked_pairs = rest * (prefix + total + QUERY_TOKENS) / 2
     with_prefix = rest * token_cost + masked_pairs * masked_pair_cost
     without_prefix = total * token_cost + total**2 / 2 * pair_cost
     return with_prefix <= without_prefix

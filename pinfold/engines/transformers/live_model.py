@@ -144,6 +144,8 @@ class LiveModel:
             "position_ids": torch.arange(start, end, device=device).repeat(len(rows), 1),
             "logits_to_keep": 1,
         }
+        if start and self.text_config._attn_implementation == "sdpa":
+            del optional["attention_mask"]  # combining it with the causal mask is slow
         arguments = {name: value for name, value in optional.items() if name in self._arguments}
         arguments[self.cache_argument] = past
         ids = torch.tensor(rows, device=device)
