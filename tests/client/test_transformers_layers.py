@@ -40,6 +40,7 @@ DOCUMENT = draw_tokens(100, seed=0)
 FIRST = DOCUMENT + draw_tokens(35, seed=1)
 SECOND = DOCUMENT + draw_tokens(20, seed=2)
 THIRD = DOCUMENT + draw_tokens(5, seed=3)
+ONLY_WINDOWS = {"Mistral-7B-v0.1", "Phi-3-mini"}
 
 
 def wrap_model(name, cache, **settings):
@@ -64,9 +65,9 @@ def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog, compac
     is_recurrent = any(hasattr(layer, "conv_states") for layer in past.layers)
     assert hits == ([64, 96, 128] if is_recurrent else [96, 96, 144])
     has_attention = any(hasattr(layer, "keys") for layer in past.layers)
-    assert bool(compact_passes) == (
-        has_attention and cached.model.config._attn_implementation == "sdpa"
-    )
+    is_plainly_causal = has_attention and name not in ONLY_WINDOWS
+    uses_sdpa = cached.model.config._attn_implementation == "sdpa"
+    assert bool(compact_passes) == (is_plainly_causal and uses_sdpa)
     assert list_engine_warnings(caplog) == []
 
 
