@@ -51,8 +51,10 @@ def wrap_model(name, cache, **settings):
     "name", [*POPULAR, *[pytest.param(name, marks=pytest.mark.slow) for name in OTHERS]]
 )
 def test_architecture_hits_from_a_reopened_folder(tmp_path, name, caplog, compact_passes):
+    # Without pinfold too, its logits move by 2e-5 if the last token has a pass of its own.
+    tolerance = 1e-4 if name == "Qwen3-Next" else 1e-5
     with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
-        chat = ask(wrap_model(name, cache), FIRST, reply=10)
+        chat = ask(wrap_model(name, cache), FIRST, reply=10, tolerance=tolerance)
     with pinfold.LocalCache("16MiB", "64MiB", tmp_path) as cache:
         cached = wrap_model(name, cache)
         compact_passes.clear()
