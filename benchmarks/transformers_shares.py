@@ -41,7 +41,7 @@ CONFIG: dict[str, Any] = {
     "num_key_value_heads": 3,
 }
 TOKENS = 16_000
-TIME_RATIO_MAX = {0: 1.15, 1: 1.15, 10: 1.15, 30: 1.15, 60: 1.0, 99: 0.2}
+TIME_RATIO_MAX = {0: 1.15, 1: 1.15, 10: 1.15, 30: 1.15, 45: 0.9, 60: 0.8, 99: 0.2}
 """By the percentage that is cached."""
 MEMORY_RATIO_MAX = 1.25
 M_MMAP_THRESHOLD = -3
