@@ -120,14 +120,13 @@ def test_threads_share_one_prefix_cache(cache, name):
 @pytest.mark.parametrize("name", ["Qwen3-VL", "Qwen3.5"])
 def test_other_call_after_the_prefill_changes_nothing(cache, monkeypatch, name):
     """Qwen's calls leave their offsets on the model, one for each row."""
-    cached = make_prefix_cache(build_model(name), cache)
-    prompt = draw_tokens(90, seed=0)
-    ask(cached, prompt)
-    generate = type(cached.model).generate
+    model = build_model(name)
+    generate = type(model).generate
 
     def generate_after_a_batch(self, *arguments, **options):
         generate(self, **make_inputs([5, 6, 7], [8, 9]), max_new_tokens=1)
         return generate(self, *arguments, **options)
 
-    monkeypatch.setattr(type(cached.model), "generate", generate_after_a_batch)
-    assert ask(cached, prompt).hit == 64
+    monkeypatch.setattr(type(model), "generate", generate_after_a_batch)
+    cached = make_prefix_cache(model, cache)
+    assert [ask(cached, draw_tokens(90, seed=0)).hit for _ in range(2)] == [0, 64]
