@@ -222,6 +222,20 @@ def test_node_passes_through_its_phases():
         assert world.state.nodes[N1].phase is phase
 
 
+def test_parent_that_is_stored_again_is_not_kept_for_its_absent_child():
+    world = World()
+    world.put("document")
+    world.put("question", parent=group_id_of("document"))
+    world.send_heartbeat(N1, last=True)
+    world.finish_batches()
+    world.put("document", N2)
+    world.tick()
+    for number in range(99):
+        world.put(f"new{number}", N2)
+    world.tick()
+    assert world.find_hits(["document", "new98"]).keys() == {"new98"}
+
+
 def test_purge_waits_until_a_later_inventory_is_compared():
     world = World(housekeeping_items=1, repair_ms=1)
     copies = world.fill(12)
