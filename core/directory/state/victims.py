@@ -178,5 +178,8 @@ class Chains(Part):
     def take_next_check(self) -> tuple[GroupId, bool]:
         return self.chain_checks.popitem()
 
+    def put_back_check(self, group: GroupId, evict: bool) -> None:
+        self.chain_checks[group] = evict
+
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
         return (times.now,) if self.chain_checks else ()
