@@ -127,7 +127,9 @@ def main() -> int:
         run_in_new_process(full)
         sides = ask_without_pinfold, small, full
         rounds = [[run_in_new_process(side) for side in sides] for _ in range(ROUNDS)]
-    plain, small_hits, full_hits = map(list, zip(*rounds, strict=True))
+    plain = [sample for sample, _, _ in rounds]
+    small_hits = [sample for _, sample, _ in rounds]
+    full_hits = [sample for _, _, sample in rounds]
     print(f"{MODEL}, float32, {DEVICE}, one thread, CPU seconds, medians of {ROUNDS}\n")
     print(f"| Process | {' | '.join(STEPS)} | Sum | CPU / uncached | Wall / uncached |")
     print("|---|" + "--:|" * (len(STEPS) + 3))

@@ -109,7 +109,7 @@ class _Folders:
             return shared
 
     def join(self, folder: Path, user: object, options: object) -> SharedLoop | None:
-        """Return this process's cache on a folder. A free or deleted folder must be opened anew."""
+        """Join this process's cache on a folder. Return None if the folder is free or deleted."""
         with self._lock:
             key = folder.resolve()
             is_open = key in self._opened and self._opened[key].is_on_disk and key.is_dir()
