@@ -12,7 +12,7 @@ from pinfold.moved import resolve_moved_module_path
 
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 ENGINES = {"lmcache", "sglang", "sglang_hooks", "sglang_settings", "transformers", "vllm"}
-NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".weight_checksum")
+NEED_TORCH = (".hbm", ".tensors", ".live_weights", ".tensor_hashes", ".weight_checksum")
 NEED_TORCH += (".transfer.jobs", ".transfer.loads", ".transfer.paged")
 NEED_TORCH += (".transfer.gate", ".transfer.stores", ".transfer.transfers")
 
