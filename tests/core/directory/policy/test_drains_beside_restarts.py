@@ -151,3 +151,19 @@ def test_drain_of_a_large_node_waits_only_while_its_transfer_would_fit(monkeypat
     started = cluster.now
     assert cluster.wait_for_drain(SPOT_MS, is_hurried=True)
     assert cluster.now - started < 20_000
+
+
+def test_drain_does_not_wait_to_drop_a_replica_that_was_not_promised():
+    cluster = Cluster(Case({"n1": 2, "n2": 24, "n3": 24}, blocks=2, fill=0, outage_ms=0))
+    assert "n1" not in cluster.state.copies_at
+    cluster.case.slots["n1"] = 24
+    cluster.restart_node("n1")
+    cluster.advance(5_000)
+    cluster.call(CLIENT, calls.Do(commands.Replicate(cluster.groups[-1], "n1")))
+    cluster.advance(STEP_MS)
+    assert len(cluster.state.copies_at["n1"]) == 1
+    hits = cluster.find_hits()
+    cluster.stop_last_node()
+    cluster.start_drain()
+    assert cluster.wait_for_drain(20_000)
+    assert cluster.find_hits() == hits
