@@ -159,7 +159,9 @@ def check_new_capacity_starts_work(step: Step) -> None:
     before, after = step.before, step.after
     name = step.event.node
     has_closed_view = not set(before.stuck_space.viewed.get(name, ())) <= set(step.event.viewed)
-    has_news = step.ready.persist or step.event.reads or has_closed_view
+    # A write-behind's request counts as a use of the newest group, which a later tick may save.
+    has_used_group = step.event.keeps_running and _is_new_flush_request(step)
+    has_news = step.ready.persist or step.event.reads or has_closed_view or has_used_group
     if name in before.stuck_space.stranded or name in after.stuck_space.stranded:
         was_refusing = (
             name in before.stuck_space.stranded
