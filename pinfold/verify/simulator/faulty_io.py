@@ -63,6 +63,8 @@ class Clock:
     local: int
     since: int = 0
     rate: int = 1_000
+    reached: int = 0
+    """The highest reading before any jump."""
 
     def local_time(self, now: int) -> int:
         """Return the clock's reading at virtual time `now`."""
@@ -72,8 +74,13 @@ class Clock:
         """Return the first virtual time at which the clock reads at least `local`."""
         return self.since - (-(local - self.local) * 1_000 // self.rate)
 
+    def is_behind(self, now: int) -> bool:
+        """Return whether the clock has yet to make up for a jump back."""
+        return self.local_time(now) < self.reached
+
     def adjust(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
         """At virtual time `now`, shift the clock by `jump` ms and set its `rate` (0: unchanged)."""
+        self.reached = max(self.reached, self.local_time(now))
         # No real clock is negative, and the state machines use 0 for a timer that is not set.
         self.local = max(0, self.local_time(now) + jump)
         self.since = now

@@ -119,6 +119,7 @@ def expect_old_holds_dropped(world: World) -> None:
         if process.machine.state.holds and world.commit_ms == world.shape.commit_ms
         # The counters do not show a fault that has already begun.
         if not process.paused and not world.wire.is_obstructed(process.address, DIRECTORY)
+        if not process.clock.is_behind(world.now)
     ]
 
     def check_old_holds_dropped() -> None:
