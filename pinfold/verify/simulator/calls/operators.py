@@ -111,12 +111,21 @@ class Operators(Callers):
         prompt = [*document, self.make_key(document[0].tenant)]
         hits = self.load(client, prompt)
         chunks = [make_content(key, version=0) for key in prompt[hits:]]
+        freed_before = self._list_all_freed()
         results = self.call(client, "store_chain", prompt, chunks, start=hits, run=self.run)
+        # The call takes no hold, so a drain's moves may evict one chunk while another waits.
+        evicted = self._list_all_freed() - freed_before if self.draining else set()
         for key, result in zip(prompt[hits:], results, strict=True):
-            if not isinstance(result, CallFailed) and key.tenant != LIMITED_TENANT:
+            if isinstance(result, CallFailed) or key.tenant == LIMITED_TENANT:
+                continue
+            if result.copy not in evicted:
                 self.check_is_stored(key, self.cluster.config.nodes)
                 self.check_is_readable(key)
         return prompt
+
+    def _list_all_freed(self) -> set[CopyId]:
+        nodes = self.cluster.config.nodes
+        return {copy for node in nodes for copy in self.cluster.list_freed(node)}
 
     def load(self, client: str, prompt: list[Key]) -> int:
         """CALL-1: a load returns the bytes of its keys. Return the number of hits."""
