@@ -85,7 +85,7 @@ def _explain_lost_contact(operation: str) -> Iterator[None]:
 @click.option(
     "--allow-pinned",
     is_flag=True,
-    help="Migrate even if pinned. The source is freed once unpinned.",
+    help="Migrate even if pinned. The source is kept until unpinned.",
 )
 @DEADLINE_OPTION
 @EPOCH_OPTION
@@ -524,14 +524,17 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
     """Evict all runs, before a downgrade to a release without them.
 
     Single chunks stay. Clients store only single chunks until the directory restarts or fails over.
-    Waits for the holds on runs to end; only --timeout limits the wait.
+    Waits for the holds on runs to end, and for returning nodes; only --timeout limits the wait.
     """
     with CliConnection(cli) as conn:
         deadline_ms = _compute_wait_deadline_ms(cli, conn)
         report_ms = monotonic_ms() + PROGRESS_MS
         left = conn.send_command(commands.DrainRuns(not off)).copies
         while left and not off:
-            message = f"{left} runs are left; held ones are evicted after their release"
+            message = (
+                f"{left} runs or returning nodes are left; "
+                "held runs are evicted after their release"
+            )
             if monotonic_ms() >= deadline_ms:
                 raise make_refusal("Pinned", message)
             if monotonic_ms() >= report_ms:
