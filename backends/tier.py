@@ -225,7 +225,7 @@ class FolderTier(ByteTier, Protocol):
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         """List all sealed instances.
 
-        Without `verify_bytes`, check only names, lengths and headers; `load` verifies blocks.
+        Without `verify_bytes`, check at most names, lengths and headers; `load` verifies blocks.
         """
         ...
 

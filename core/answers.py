@@ -537,7 +537,7 @@ class NodeLine:
     missing: bool = added_field(False)
     """True if the node is down without a finished drain. An older directory never sets it."""
     awaited_nodes: tuple[NodeName, ...] = added_field(())
-    """The missing nodes that this node's drain waits for, because no other can take its groups."""
+    """The missing nodes that this node's drain waits for, because the others lack space."""
 
     @property
     def is_retired(self) -> bool:

@@ -1,9 +1,9 @@
-"""The slot allocator of one tier, which never gives a slot to two users.
+"""The slot allocator of one tier, which never gives a slab's slot to two users.
 
 Guarantees:
 
-1. A slot is free, allocated or quarantined. `allocate_slots` returns only free slots, lowest first,
-   and either all that were requested or none.
+1. A slot is free, allocated or quarantined. `allocate_slots` returns only free slots, in a slab
+   the lowest first, and either all that were requested or none.
 2. A slot becomes free only through `release_slots`, which the node calls once storage I/O has
    confirmed that the slot is no longer accessed (USE-1).
 3. A quarantined slot counts as used until its quarantine is lifted.
@@ -47,9 +47,7 @@ class SlotPool:
     Bit `i` is set if the page's slot `i` is free.
     """
     used: int = 0
-    """The number of allocated slots, including quarantined ones (CAP-1: verified by
-    `invariants.check_slot_counters`).
-    """
+    """The number of allocated slots, including quarantined ones (CAP-1)."""
     quarantined: int = 0
     spare: int = 0
     """Total size of the spare instances, in slots. Spares do not block allocation, because they are
@@ -85,7 +83,7 @@ def count_slots(runs: Iterable[tuple[int, int]]) -> int:
 
 
 def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
-    """Allocate the `count` lowest free slots, and return the new pool and the slots.
+    """Allocate `count` free slots, and return the new pool and the slots.
 
     Return None if fewer are free: a group is never allocated partially.
     """

@@ -132,7 +132,7 @@ def check_slot_ownership(state: NodeState, _config: NodeConfig) -> None:
 
 
 def check_slot_counters(state: NodeState, _config: NodeConfig) -> None:
-    """CAP-1: check each tier's `used` and `quarantined` counters against a recount."""
+    """CAP-1: check each tier's `quarantined`, and a slab's `used`, against a recount."""
     for tier, slots in state.slots.items():
         if slots.free_bitmap:
             free = sum([page.bit_count() for page in slots.free_bitmap])

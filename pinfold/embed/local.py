@@ -75,7 +75,7 @@ if TYPE_CHECKING:
 DIRECTORY: Final = Peer("directory/0")
 NODE: Final = Peer("node/local")
 READY_S: Final = 30.0
-"""Time allowed for the node to start, which reads the headers of all files on its disk."""
+"""Time allowed for the node to start, which after a crash reads the header of each file."""
 ROUNDS_MAX: Final = 1_000
 
 

@@ -532,7 +532,7 @@ def promote_after_loss(
 
 
 def mark_absent(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
-    """Mark a copy absent because its node's lease expired.
+    """Mark a copy absent because its node's lease expired, or the node cannot read it since.
 
     The copy is unreadable and accepts no new holds, but existing holds remain.
     """

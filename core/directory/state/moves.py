@@ -26,7 +26,7 @@ class Drains(Part):
     drain_refusals: dict[GroupId, tuple[NodeName, ...]] = soft(dict)
     """Per group on a draining node, the targets that have kept reporting no space for it."""
     without_target: dict[NodeName, None] = soft(dict)
-    """The nodes whose drain has had to wait for a missing node since the last repair pass."""
+    """The nodes whose drain has had to wait for another node since the last repair pass."""
 
     def resume(self) -> None:
         """Examine each copy again, because a record, hold or node has changed."""

@@ -71,7 +71,7 @@ class Membership(Part):
     shrunk: dict[NodeName, None] = soft(dict)
     """Nodes and stores whose recorded copies have exceeded their configured capacity."""
     expiring_nodes: dict[NodeName, CopyId] = soft(dict)
-    """Nodes whose lease has expired, with the last of their copies that was made absent or removed.
+    """Nodes whose lease has expired, with the last of their copies that has been examined.
     Each `Tick` processes one batch.
     """
     absence_due: dict[NodeName, int] = soft(dict)

@@ -97,10 +97,11 @@ class DirectoryState:
     group_of: dict[CopyId, GroupId] = index(dict, Trait.LARGE)
     copies_at: dict[NodeName, dict[CopyId, GroupId]] = index(dict, Trait.LARGE_VALUES)
     routes: dict[GroupId, Route] = index(dict, Trait.LARGE, Trait.CUSTOM_CHECK)
-    """Cached routes of the groups that can always be pinned without checking the transition table.
+    """Cached routes of the groups that can be pinned without checking the transition table.
 
     Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. Its route is
-    cached when the group reaches that state or, after a restart, on the first lookup.
+    cached when the group reaches that state or, after a restart, on the first lookup. It does not
+    apply while its node is down, or has yet to confirm its copies.
     """
     used: dict[NodeName, int] = index(dict)
     """Slots in use at each location (node or shared store), by copies of any role."""

@@ -4,9 +4,9 @@ One iteration:
 
     poll -> messages from authorized senders -> storage I/O completions -> Tick, if due
 
-At startup, the node reads the header of each file on its disk. Every completely published copy
-becomes an `InstanceFound` before the first `Tick` registers the node. Contents are verified when
-they are read.
+At startup, the node reads the header of each file on its disk, or after a clean stop their index.
+Every completely published copy becomes an `InstanceFound` before the first `Tick` registers the
+node. Contents are verified when they are read.
 
 On a stop request, the node flushes its memory-only copies to SSD for at most `Limits.stop_ms`, and
 keeps serving meanwhile.
