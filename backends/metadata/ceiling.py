@@ -19,11 +19,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, Final
 
 from attrs import frozen
 
-from pinfold.backends.base import MetadataStore, StoreForeign, StoreIdentity
+from pinfold.backends.base import MetadataStore, StoreError, StoreForeign, StoreIdentity
 from pinfold.core.directory.state import SELF_KEY, Meta, Restored
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import MARKS, META, PURGES, RESTORED, TENANTS, Write
@@ -177,7 +178,20 @@ class CeilingStore(MetadataStore):
         self._last_term = term
         self._ceiling = -1
 
+    def save_marks(self) -> bool:
+        """Wait until all committed marks are durable. Return False if a write fails."""
+        while self._pending_writes or self._in_flight:
+            write = self._start_persisting_revision_ceiling()
+            if self._wait_for_revision_ceiling_write(write) is not Outcome.DONE:
+                return False
+        return True
+
     def close(self) -> None:
+        # Only a later commit would start the write of these marks.
+        if self._pending_writes:
+            with suppress(StoreError):  # a later term has fenced this one
+                self.save_marks()
+            self._pending_writes.clear()
         self._executor.shutdown()
         self._inner.close()
 

@@ -162,6 +162,24 @@ def test_folder_ownership_records_are_written_in_background(harness: CeilingHarn
     assert harness.inner.load()[MARKS] == {one: Mark("c"), two: Mark("c")}
 
 
+def test_close_writes_the_marks_that_waited_for_another_write(harness: CeilingHarness) -> None:
+    name = NodeName("n1")
+    harness.commit(1, (MARKS, name, Mark("", abandoned=1)))
+    harness.commit(2, (MARKS, name, Mark("c")))
+    harness.run_background_writes()
+    harness.store.close()
+    harness.inner.reopen()
+    assert harness.inner.load()[MARKS] == {name: Mark("c")}
+
+
+def test_close_gives_up_a_mark_that_the_disk_refuses(harness: CeilingHarness) -> None:
+    harness.commit(1, (MARKS, NodeName("n1"), Mark("c")))
+    harness.commit(2, (MARKS, NodeName("n2"), Mark("c")))
+    harness.inner.inject(Fault.REFUSED)
+    harness.store.close()
+    assert len(harness.errors) == 1
+
+
 def test_folder_ownership_records_survive_a_failed_write(harness: CeilingHarness) -> None:
     harness.inner.inject(Fault.REFUSED)
     harness.commit(1, (MARKS, NodeName("n1"), Mark("c")))
