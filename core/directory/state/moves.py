@@ -25,6 +25,8 @@ class Drains(Part):
     """Per draining node, the last copy that the drain has examined."""
     drain_refusals: dict[GroupId, tuple[NodeName, ...]] = soft(dict)
     """Per group on a draining node, the targets that have kept reporting no space for it."""
+    refused_repairs: dict[GroupId, int] = soft(dict)
+    """Per promised group on a draining node, how many replacements have found no space."""
     without_target: dict[NodeName, None] = soft(dict)
     """The nodes whose drain has had to wait for another node since the last repair pass."""
 
@@ -37,10 +39,21 @@ class Drains(Part):
         self.resume()
         self.drain_after.pop(node, None)
         self.drain_refusals.clear()
+        self.refused_repairs.clear()
         self.without_target.pop(node, None)
 
     def avoid_target(self, group: GroupId, target: NodeName) -> None:
         self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
+
+    def count_refused_repair(self, group: GroupId, limit: int) -> int:
+        """Return how many of a group's repairs were refused before this one, up to `limit`."""
+        count = self.refused_repairs.get(group, 0)
+        self.refused_repairs[group] = min(count + 1, limit)
+        return count
+
+    def on_group_deleted(self, group: GroupId) -> None:
+        self.drain_refusals.pop(group, None)
+        self.refused_repairs.pop(group, None)
 
     def on_node_forgotten(self, node: NodeName) -> None:
         self.futile_visits.pop(node, None)

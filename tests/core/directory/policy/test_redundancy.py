@@ -26,6 +26,7 @@ from pinfold.core.ids import (
     RETIRING,
     GroupId,
     NodeName,
+    Reason,
     Role,
     State,
     Tier,
@@ -495,6 +496,32 @@ def test_drain_with_too_few_nodes_ends_and_is_repaired_later(drained):
     world.execute(commands.Drain(drained, on=False))
     world.run(DELAY_MS)
     assert world.count_short() == 0
+
+
+@pytest.mark.parametrize(
+    ("refusing", "reason", "readable"),
+    [
+        ((N3,), Reason.NO_SPACE, {N2, "n4"}),
+        (("n4",), Reason.NO_SPACE, {N2, N3}),
+        ((N3, "n4"), Reason.NO_SPACE, {N2}),
+        ((N3, "n4"), Reason.FAILED, {N1, N2}),
+    ],
+)
+def test_drain_passes_over_nodes_that_keep_refusing_a_promised_copy(refusing, reason, readable):
+    world = Cluster(N1, N2)
+    world.put_copies("A")
+    for name in N3, "n4":
+        world.register(NodeName(name))
+    world.execute(commands.Drain(N1))
+    for _ in range(60):
+        world.advance(500)
+        for copy in world.state.copies[group_id_of("A")]:
+            if copy.role is Role.INCOMING and copy.node in refusing:
+                world.report_copy_failed(copy.id, reason)
+                world.report_freed(copy.id)
+            elif copy.role is Role.INCOMING:
+                world.report_copy_done(copy.id)
+    assert set(world.readable("A")) == readable
 
 
 def test_drain_drops_nothing_before_the_inventories_of_a_new_term():
