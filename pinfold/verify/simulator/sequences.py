@@ -16,7 +16,7 @@ from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.ids import NodeName
 from pinfold.verify.reference import require
 from pinfold.verify.simulator import recovery
-from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.config import DIRECTORY, Rng
 from pinfold.verify.simulator.model import CLIENTS, ENGINE, Run
 from pinfold.verify.simulator.runs import pick_stretch
 
@@ -143,6 +143,9 @@ class Operations:
         directory = self._world.directory
         if not directory or directory.state.draining_runs is None:
             return  # a restart or another caller has ended the drain
+        # In-memory metadata saves its marks in the background, at the latest at a clean stop.
+        if self._world.shape.memory and not self._world.members[DIRECTORY].loop.store.save_marks():
+            return
         validator = RecordCodec(RECORD_TYPES, versions=FORMAT).validator
         store = self._world.store.copy()
         store.reopen()
