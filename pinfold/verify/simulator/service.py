@@ -10,8 +10,9 @@ from functools import partial
 from typing import Any
 
 from pinfold.core import commands
+from pinfold.core.answers import Described
 from pinfold.core.client.calls import Do, Done, GetGroup, PutGroup
-from pinfold.core.ids import CopyId, NodeName, State
+from pinfold.core.ids import CopyId, NodeName, State, Tier
 from pinfold.verify.reference.view import list_readable
 from pinfold.verify.simulator.checks import make_violation
 from pinfold.verify.simulator.config import STORE
@@ -123,12 +124,11 @@ def _check_repairs_and_drain(run: Run) -> None:
 
     def list_short_groups(run: Run) -> list[str]:
         model = run.world.model
-        nodes = [line.node for line in model.view.list_nodes() if not line.draining]
         return [
             f"{group.spec.key.prefix} lacks a copy"
             for group in model.list_short_groups(model.view)
             if group.state is State.LOCAL
-            and len(list_readable(group)) < sum(model.can_store(node, group.spec) for node in nodes)
+            and len(list_readable(group)) < _count_possible_nodes(run, group)
         ]
 
     advance_until(run, "promised copies return", list_short_groups, "REPL-1")
@@ -152,6 +152,26 @@ def _check_repairs_and_drain(run: Run) -> None:
     advance_until(run, "a drain ends", list_undrained_copies)
     advance_until(run, "a drain preserves copies", list_short_groups, "REPL-1")
     _insist(run, lambda: Do(commands.Purge(UNUSED_TENANT)))  # must not wait for the node
+
+
+def _count_possible_nodes(run: Run, group: Described) -> int:
+    """Count the undrained nodes that have a copy of a group, or can take one."""
+    model = run.world.model
+    refusing = _list_nodes_refusing(run, group.spec) - {copy.node for copy in list_readable(group)}
+    nodes = [line.node for line in model.view.list_nodes() if not line.draining]
+    return sum(model.can_store(node, group.spec) and node not in refusing for node in nodes)
+
+
+def _list_nodes_refusing(run: Run, spec: commands.Spec) -> set[NodeName]:
+    """Return the nodes of another tenant whose SSD is too full for a group."""
+    if run.world.shape.settings.get("node", {}).get("tenant") in (None, spec.key.tenant):
+        return set()
+    nodes = [process.machine for process in run.world.nodes()]
+    return {
+        node.config.name
+        for node in nodes
+        if Tier.SSD in node.state.slots and node.state.slots[Tier.SSD].free_slots < spec.slots
+    }
 
 
 def advance_until(run: Run, goal: str, find_blockers: Any, invariant: str = "LIVE-1") -> None:
