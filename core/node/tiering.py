@@ -297,9 +297,12 @@ def queue_promotion(ctx: StepContext, copy: Copy) -> None:
         return
     if place.instance.tier in ctx.state.unwritable_tiers:
         return
+    move = ctx.state.moves.get(copy.id)
     for tier_config in ctx.config.tiers:
         if tier_config.tier is place.instance.tier or copy.id in ctx.state.surplus:
             return
+        if move is not None and move.target is tier_config.tier:
+            return  # it has its slots there, and a demand for more would demote other copies
         if can_make_space(ctx, copy.spec, tier_config.tier):
             ctx.state.promotions[copy.id] = (tier_config.tier, copy.spec.slots)
             return

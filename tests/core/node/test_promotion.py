@@ -149,6 +149,15 @@ def test_promotion_targets_the_fastest_usable_tier(stages, lost, target):
     assert ctx.state.promotions == ({} if target is None else {C1: (target, 2)})
 
 
+def test_running_promotion_is_not_queued_again():
+    ctx = make_context()
+    tiering.queue_promotion(ctx, add_copy(ctx, C1, SSD))
+    tiering.rebalance_tiers(ctx)
+    assert (ctx.state.moves[C1].target, ctx.state.promotions) == (DRAM, {})
+    tiering.queue_promotion(ctx, ctx.state.copies[C1])
+    assert ctx.state.promotions == {}
+
+
 def test_promotion_queue_is_bounded():
     ctx = make_context()
     ctx.state.promotions = dict.fromkeys(range(4_094))
@@ -224,12 +233,11 @@ def test_single_read_may_promote_more_than_half_of_memory():
     ],
 )
 def test_file_is_promoted_before_a_read_and_memory_after_it(tier, recent, before, after):
-    ctx = make_context(tiers=THREE_TIERS)
-    copy = add_copy(ctx, C1, tier)
-    ctx.state.recent_reads = recent
-    tiering.promote_before_read(ctx, copy, (0, 1))
-    tiering.promote_after_read(ctx, copy, tier)
-    assert (C1 in ctx.state.moves, C1 in ctx.state.promotions) == (before, after)
+    starting, ending = make_context(tiers=THREE_TIERS), make_context(tiers=THREE_TIERS)
+    starting.state.recent_reads = ending.state.recent_reads = recent
+    tiering.promote_before_read(starting, add_copy(starting, C1, tier), (0, 1))
+    tiering.promote_after_read(ending, add_copy(ending, C1, tier), tier)
+    assert (C1 in starting.state.moves, C1 in ending.state.promotions) == (before, after)
 
 
 @pytest.mark.parametrize(
