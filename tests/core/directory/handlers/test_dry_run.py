@@ -174,6 +174,12 @@ def test_explain_of_joining_put_registers_no_waiter(
     assert world.state.waits.waiters == {}
 
 
+def test_explain_refuses_an_overlong_promise_like_the_put(world: DirectoryHarness) -> None:
+    put = commands.Create(make_spec("A"), promise="p" * (world.config.key_chars_max + 1))
+    explained = world.run_query(commands.Explain(CLIENT, "e", world.session, put))
+    assert explained.refusal == world.execute(put).refusal
+
+
 def explain(d: StagedDirectory, body: Any) -> Any:
     return d.send_request(Explain(CLIENT, "q", d.session, body))
 
