@@ -10,6 +10,7 @@ from attrs import evolve
 
 from pinfold.core import commands, effects, orders, reports
 from pinfold.core.directory.policy import ranking
+from pinfold.core.directory.policy.balancing import AUTOMATIC_ORDINAL
 from pinfold.core.directory.records.table import MOVING, READABLE
 from pinfold.core.directory.recovery import adoption
 from pinfold.core.directory.recovery.adoption import is_post_restore_inventory_pending
@@ -153,6 +154,21 @@ def test_copy_with_same_manifest_is_adopted_as_replica(
     ) == (Role.AUTHORITATIVE, Role.REPLICA)
     world_after_metadata_restore.report_copy_lost(make_unrecorded_copy_id(2))
     assert world_after_metadata_restore.role_of(make_unrecorded_copy_id(1)) is Role.AUTHORITATIVE
+
+
+@pytest.mark.parametrize(("ordinal", "is_kept"), [(0, True), (AUTOMATIC_ORDINAL, False)])
+def test_adopted_automatic_replica_is_dropped_without_reads(
+    world_after_metadata_restore: DirectoryHarness, ordinal: int, is_kept: bool
+) -> None:
+    world = world_after_metadata_restore
+    replica = make_unrecorded_copy_id(2)._replace(ordinal=ordinal)
+    for node, copy in (N1, make_unrecorded_copy_id(1)), (N2, replica):
+        world.register(node, ready=False)
+        world.send_inventory(node, [make_inventory_entry_with_spec(copy)])
+    assert world.role_of(replica) is Role.REPLICA
+    for _ in range(40):
+        world.advance(1_000)
+    assert (world.role_of(replica) is Role.REPLICA) is is_kept
 
 
 @pytest.mark.parametrize("newer_first", [True, False])
