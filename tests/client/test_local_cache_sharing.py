@@ -13,6 +13,7 @@ import pytest
 import pinfold
 from pinfold.backends.base import StoreBusy
 from tests.client.test_local_cache import make_key
+from tests.support.measuring import list_mappings
 
 CHILD = """
 import os, sys, pinfold
@@ -166,3 +167,17 @@ def test_finders_file_neither_warns_nor_blocks(tmp_path, capfd, caplog):
     logged = capfd.readouterr().err + caplog.text
     assert "DS_Store" not in logged
     assert "foreign" not in logged
+
+
+@pytest.mark.own_process
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_closed_cache_returns_its_memory_without_a_garbage_collection(tmp_path, has_folder):
+    def count_slabs():
+        return sum("memfd:pinfold" in mapping.path for mapping in list_mappings())
+
+    disk = {"ssd": "4MiB", "path": tmp_path, "busy_ok": True} if has_folder else {}
+    gc.disable()
+    with pinfold.LocalCache("1MiB", **disk) as cache:
+        cache.put_cache(make_key("a"), [b"kv"])
+        assert count_slabs()
+    assert not count_slabs()
