@@ -358,6 +358,10 @@ class FaultSoak(SoakRun):
         excused = [faulty] if scenario.excused else []
         service = score_availability(calls, self._baseline, excused)
         service.named = _list_unhealthy_components(cluster)
+        if kind == "full-disk" and faulty not in service.named:
+            # A node retries its disk's full size once a minute, and looks healthy until it writes.
+            load.run(MEASURED_S, unscored_s=0)
+            service.named = _list_unhealthy_components(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
         self._log(f"{fault.name}: {service}; steal time {stolen:.0%}")
         untimed = evolve(service, slowdown={})
