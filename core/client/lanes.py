@@ -20,6 +20,8 @@ from pinfold.core.client.state import CallRecord, ClientConfig, ClientState, Exc
 INITIAL_WINDOW_BYTES: Final = 16 << 20
 REQUESTS_MIN: Final = 2
 """A lane always allows this many requests, so that one lost message does not stop it."""
+ROUND_TRIPS_MIN: Final = 2
+"""Responses that are in time never shrink a window below the bytes of this many round trips."""
 RATE_ERROR_PERCENT: Final = 10
 """How much sooner than estimated a transfer may well end, as other clients leave the link."""
 
@@ -97,10 +99,12 @@ def add_request(lane: Lane, exchange: Exchange) -> None:
 
 
 def measure_rate(lane: Lane, config: ClientConfig, exchange: Exchange, now: int) -> None:
-    """Update a lane's rate from the response to a request."""
+    """Update a lane's rate and round trip from the response to a request."""
+    elapsed_ms = max(1, now - exchange.started)
+    lane.round_trip_ms = min(lane.round_trip_ms or elapsed_ms, elapsed_ms)
     # With little in flight, a response time shows the latency, and not the rate.
     was_full = 2 * exchange.lane_bytes >= min(lane.window_bytes, config.flight_bytes_max)
-    rate = max(1, exchange.lane_bytes // max(1, now - exchange.started))
+    rate = max(1, exchange.lane_bytes // elapsed_ms)
     lane.last_rate = rate if was_full else 0
     # One stall or lost message delays only the requests that are in flight. So a low rate counts
     # only if it was also seen before this request was sent.
@@ -116,7 +120,11 @@ def remove_request(
     lane.measured_ms = now
     elapsed_ms = max(1, now - exchange.started)
     # Bytes that arrive after their call's deadline only delay other calls.
-    allowed_ms = min(config.node_attempt_ms // 2, deadline - now)
+    left_ms = deadline - now
+    if left_ms > 0:
+        # Under overload, all responses are just in time. That must not leave a distant link idle.
+        left_ms = max(left_ms, ROUND_TRIPS_MIN * lane.round_trip_ms)
+    allowed_ms = min(config.node_attempt_ms // 2, left_ms)
     fitting_bytes = exchange.lane_bytes * allowed_ms // elapsed_ms
     if elapsed_ms > allowed_ms:
         lane.window_bytes = min(lane.window_bytes, fitting_bytes)

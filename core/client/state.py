@@ -246,6 +246,8 @@ class Lane(UpdatedInPlace):
     """The bytes per ms that the last response has shown, or 0 if the lane was far from full."""
     rate: int = 0
     """The bytes per ms that calls can expect, or 0 if no limit is known."""
+    round_trip_ms: int = 0
+    """The shortest response time, or 0 before the first response."""
 
 
 @define

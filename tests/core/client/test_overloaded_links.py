@@ -3,6 +3,7 @@
 from itertools import count
 
 import pytest
+from attrs import evolve
 
 from pinfold.core.client import lanes
 from pinfold.core.client.state import audit_client_state
@@ -58,6 +59,28 @@ def test_lasting_overload_makes_half_of_the_link_usable(is_fair, is_load, client
 def test_drawn_overload_makes_half_of_the_link_usable(is_load, seed):
     outcome = run_workload(draw_workload(seed, is_load=is_load, loads=[1.5, 3]))
     assert outcome.share >= (0.9 if seed == 7 else 0.5)
+
+
+def test_responses_just_in_time_keep_a_distant_link_busy():
+    """Under overload, each short load gets its turn shortly before its deadline."""
+    workload = evolve(draw_workload(42, is_load=True, loads=[1.5, 3]), latency_ms=20)
+    assert (workload.longest, workload.clients) == (9, 1)
+    assert run_workload(workload).share >= 0.9
+
+
+@BOTH_WAYS
+def test_short_timeouts_shrink_the_windows(is_load):
+    """The first windows of four clients take longer than a call's timeout."""
+    network = Network(rate=5 * GBIT, latency_ms=2)
+    prepare(network, is_load)
+    began = network.now
+    started = []
+    for number in range(1, 200):
+        ops = network.make_load(0, 10) if is_load else network.make_puts(number, pages=10)
+        started.append(network.start(f"c{number % 4}", ops, 200))
+        network.advance(12)
+    usable = sum(map(network.finish, started))
+    assert usable >= 0.5 * network.count_capacity(network.now - began)
 
 
 @BOTH_WAYS
