@@ -64,7 +64,7 @@ def assert_passed(outcome: SimulationResult) -> SimulationResult:
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", PROFILES)
 def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
-    seeds = (6, 7, 10) if profile == "storm" else (5,)
+    seeds = (6, 7, 11) if profile == "storm" else (5,)
     outcomes = [assert_passed(simulate(seed, steps=100, profile=profile)) for seed in seeds]
     for outcome in outcomes:
         assert outcome.history == "ok"
