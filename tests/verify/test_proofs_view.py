@@ -15,6 +15,7 @@ import inspect
 import textwrap
 from typing import Any
 
+import attrs
 import pytest
 from hypothesis import assume, given, note, settings
 from hypothesis import strategies as st
@@ -22,6 +23,7 @@ from hypothesis import strategies as st
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.invariants import check_group, check_state_never_regresses
 from pinfold.core.directory.records import ledger
+from pinfold.core.directory.records.readability import list_copies_now
 from pinfold.core.directory.records.table import TRANSITIONS, On, Transition, find_transition
 from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group, Meta
@@ -182,6 +184,26 @@ def test_real_transition_gives_same_result_as_its_proof_model(
             assert invariant_holds(invariant, transition, view, stepped), invariant
 
 
+def restate_with_stored_absence(ctx, group, transition, copy, facts):
+    """Return the record, copy and facts of the proof that covers a real transition.
+
+    The proofs know only an absence that the record stores. One that the node's record implies
+    counts as stored, except in the transition that stores it.
+    """
+    current = list_copies_now(ctx, group.id)
+    if current == ctx.state.copies[group.id]:
+        return Record(ctx.state, group.id), copy, facts
+    (absent,) = current
+    state = ctx.state.copy()
+    if transition.event is On.LAPSE:
+        state.nodes[absent.node] = evolve(state.nodes[absent.node], alive=True, unconfirmed=0)
+        facts = attrs.evolve(facts, readable=1, readable_pins=facts.pins, authority_absent=False)
+    else:
+        state.copies[group.id] = current
+        copy = absent if copy.id == absent.id else copy
+    return Record(state, group.id), copy, facts
+
+
 class TransitionObserver:
     """Wraps `ledger.apply_transition` and checks each real transition against the proofs' views."""
 
@@ -197,10 +219,9 @@ class TransitionObserver:
         is_covered = all(each.id.content_revision == each.id.revision for each in copies)
         # A first `Create` has no record yet: it is the base case of the induction.
         if is_covered and group.id in ctx.state.groups:
-            record = Record(ctx.state, group.id)
-            for view, view_copies in abstract_record_as_proof_inputs(
-                transition, record, copy, facts
-            ):
+            record, *inputs = restate_with_stored_absence(ctx, group, transition, copy, facts)
+            assert transition.body(group, *inputs) == transition.body(group, copy, facts)
+            for view, view_copies in abstract_record_as_proof_inputs(transition, record, *inputs):
                 assert preconditions.precondition(transition, view), (
                     transition.name,
                     view,
