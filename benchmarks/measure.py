@@ -169,7 +169,7 @@ def describe_python() -> str:
 
 def format_figure(value: float) -> str:
     """Return two significant digits, because a timed result varies too much for a third."""
-    rounded = Decimal(f"{value:.1e}")
+    rounded = Decimal(f"{value:.1e}" if value else 0)
     return f"{rounded:,f}"
 
 

@@ -173,6 +173,7 @@ def test_encrypted_pinfold_is_compared_only_with_encrypted_peers() -> None:
 def test_figures_have_two_significant_digits() -> None:
     values = 0.0564, 0.996, 1.04, 16.01, 127, 2_026
     assert list(map(format_figure, values)) == ["0.056", "1.0", "1.0", "16", "130", "2,000"]
+    assert format_figure(0) == "0"
 
 
 def test_page_gets_only_the_published_tables_before_the_command(tmp_path) -> None:
