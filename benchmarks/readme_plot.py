@@ -22,7 +22,7 @@ LOSS = "#c2410c"
 UNDECIDED = "#64748b"
 NOTE = "#475569"
 NOTES = (
-    "A virtual machine with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
+    "Virtual machines with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
     "First token: vLLM with SmolLM2-135M and 1,030 tokens. Cached tokens: a tiny random model.",
     "Loads are timed alone. Mixed work is lookups, loads and stores on a full cache, at 80% hits.",
     "The gray bar spans the results of two such machines, which disagree on whether pinfold leads.",
