@@ -1,4 +1,4 @@
-"""Runs one program with the real engines twice: in this checkout, and in the last release."""
+"""Runs one program with the real engines twice: in this checkout, and in a release."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from benchmarks.last_release import find_released_tree
+from benchmarks.last_release import VERSION, find_released_tree
 from benchmarks.peers import ROOT, NotInstalledError
 from tests.engines.helpers import ON_CPU
 
@@ -91,13 +91,15 @@ def start_probe(module: str) -> Iterator[Probe]:
 
 
 @contextmanager
-def start_probes(module: str, *args: str, python: str = "") -> Iterator[tuple[Probe, Probe]]:
+def start_probes(
+    module: str, *args: str, python: str = "", release: str = VERSION
+) -> Iterator[tuple[Probe, Probe]]:
     """Yield this checkout's probe and the release's. Raises NotInstalledError.
 
     A program that needs no engine can name another `python`.
     """
     python = python or _find_python_with_engines()
-    tree = find_released_tree()
+    tree = find_released_tree(release)
     for name in (*SHARED_FILES, f"benchmarks/{module}.py"):
         shutil.copy(ROOT / name, Path(tree, name))
     with (

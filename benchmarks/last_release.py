@@ -1,4 +1,4 @@
-"""The engines and servers of the last release, as a baseline for the benchmarks."""
+"""The engines and servers of a release, by default the last, as a baseline for the benchmarks."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ print(json.dumps([[each.throughput, each.counts] for each in results]))
 
 
 @cache
-def _extract_release() -> TemporaryDirectory[str]:
-    command = ["git", "archive", COMMITS[VERSION]]
+def _extract_release(version: str) -> TemporaryDirectory[str]:
+    command = ["git", "archive", COMMITS[version]]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        raise NotInstalledError(f"release {VERSION} is missing: use a full clone")
+        raise NotInstalledError(f"release {version} is missing: use a full clone")
     tree = TemporaryDirectory()
     subprocess.run(["tar", "-xC", tree.name], input=archive.stdout, check=True)
     return tree
 
 
-def find_released_tree() -> str:
-    return os.path.realpath(_extract_release().name)
+def find_released_tree(version: str = VERSION) -> str:
+    return os.path.realpath(_extract_release(version).name)
 
 
 def run_in_tree(tree: str, program: str, request: object) -> Any:
