@@ -13,6 +13,7 @@ These run only if named:
 
 busy_engine     a vLLM worker's transfers beside a busy Python thread (needs torch)
 vllm_queue      a busy vLLM's time to the first token, in virtual time (needs `make engines`)
+vllm_backlogs   vLLM's hits, steps and scheduler CPU time in long queues (needs `make engines`)
 long_hits       whether vLLM's workers keep up with long hits and stores (needs `make engines`)
 long_lookups    the CPU time of a long lookup in vLLM and SGLang (needs `make engines`)
 sglang_loads    SGLang's load rate on the host and over a delayed link (needs `make engines`, root)
@@ -57,6 +58,7 @@ SECTIONS = (
     *DEFAULT_SECTIONS,
     "busy_engine",
     "vllm_queue",
+    "vllm_backlogs",
     "long_hits",
     "long_lookups",
     "sglang_loads",

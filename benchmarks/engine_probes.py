@@ -28,6 +28,8 @@ SHARED_FILES = (
     "benchmarks/engine_probes.py",
     "benchmarks/fleet_cell.py",
     "benchmarks/fleet_requests.py",
+    "benchmarks/vllm_backlog_draws.py",
+    "benchmarks/vllm_queue_probe.py",
     "tests/engines/modelless.py",
 )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import random
+import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
@@ -32,7 +33,7 @@ from pinfold.engines import chunks, lookups
 from pinfold.engines.rates import SAMPLES, LoadSample
 from pinfold.engines.transfer import loads as load_pipeline
 from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS
-from pinfold.engines.vllm import manager, recompute, request_lookup
+from pinfold.engines.vllm import manager, recompute
 from pinfold.engines.vllm.catalog import Options
 from tests.engines.modelless import CHUNK_TOKENS, Model, ModellessEngine, start_modelless_engine
 
@@ -57,6 +58,16 @@ PAUSE_S = 1_000
 REAL_TIMEOUT_S = 120
 CELL_WAIT_MS = 2_000
 """The most that the setting allows."""
+CLOCK_READERS = [
+    f"pinfold.engines.{name}"
+    for name in (
+        "lookups",
+        "vllm.manager",
+        "vllm.recompute",
+        "vllm.renewals",
+        "vllm.request_lookup",
+    )
+]
 FIRST_CACHED_CONTENT = 2
 FIRST_NEW_CONTENT = 2_000
 
@@ -87,6 +98,7 @@ class VirtualTime:
     def submit(self, run: Any) -> Future[None]:
         run()
         result = Future[None]()
+        result.set_running_or_notify_cancel()
         [sequence] = run.__self__.sequences
         self._lookup_ends_s[result] = self.now_s + LOOKUP_S + LOOKUP_CHUNK_S * len(sequence.chunks)
         return result
@@ -104,13 +116,14 @@ class VirtualTime:
 
     @contextmanager
     def install(self, engine: ModellessEngine) -> Iterator[None]:
+        """An earlier release lacks some of the threads and modules."""
         with ExitStack() as stack:
             if engine.workers:
-                stack.enter_context(
-                    patch.object(engine.scheduler.connector._manager, "_poller", self)
-                )
+                catalog = engine.scheduler.connector._catalog
+                for threads in ("_poller", "_renewer"):
+                    stack.enter_context(patch.object(catalog, threads, self, create=True))
             stack.enter_context(patch.object(manager, "wait", self.wait))
-            for module in (lookups, manager, recompute, request_lookup):
+            for module in filter(None, map(sys.modules.get, CLOCK_READERS)):
                 stack.enter_context(patch.dict(vars(module), monotonic=lambda: self.now_s))
             yield
 
@@ -432,10 +445,10 @@ class Engines:
 
 
 @contextmanager
-def start_engines() -> Iterator[Engines]:
-    """Yield engines on a new site. Its real timeouts outlast the stalls of a busy host."""
+def start_site(dram: str = "256MiB") -> Iterator[str]:
+    """Yield a new site's endpoint. Its real timeouts outlast the stalls of a busy host."""
     flags = (
-        "--dram=256MiB",
+        f"--dram={dram}",
         "--set=node.group=1MiB",
         f"--set=directory.node_lease={REAL_TIMEOUT_S}s",
     )
@@ -445,9 +458,14 @@ def start_engines() -> Iterator[Engines]:
         patch.object(chunks, "connect", partial(chunks.connect, cell_wait_ms=CELL_WAIT_MS)),
         run_site(*flags) as site,
         patch.dict(os.environ, PINFOLD_KEYS_FILE=str(site.key)),
-        ExitStack() as stack,
     ):
-        yield Engines(stack, site.endpoint)
+        yield site.endpoint
+
+
+@contextmanager
+def start_engines() -> Iterator[Engines]:
+    with start_site() as endpoint, ExitStack() as stack:
+        yield Engines(stack, endpoint)
 
 
 def main() -> None:

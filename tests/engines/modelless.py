@@ -60,6 +60,7 @@ class Model(NamedTuple):
     is_async: bool = False
     """Whether a step may be scheduled before the previous one has ended."""
     policy: str = "fcfs"
+    max_num_seqs: int = 64
 
     def make_layer_specs(self) -> dict[str, Any]:
         elements = self.shard_bytes // torch.bfloat16.itemsize
@@ -216,7 +217,7 @@ def _make_config(folder: str, model: Model, transfer: Any) -> Any:
         enable_prefix_caching=True,
         tensor_parallel_size=model.ranks,
         max_num_batched_tokens=model.step_chunks * CHUNK_TOKENS,
-        max_num_seqs=64,
+        max_num_seqs=model.max_num_seqs,
         disable_hybrid_kv_cache_manager=False,
         kv_transfer_config=transfer,
     ).create_engine_config()
