@@ -88,6 +88,17 @@ def test_timeout_lasts_until_each_such_worker_has_probed():
     assert not rates.has_timed_out("ssd")
 
 
+@pytest.mark.parametrize("first", [0, 1])
+def test_one_workers_probe_leaves_the_others_timeout(first):
+    rates = Rates()
+    for worker in (0, 1):
+        record_loads([2], rates, worker=worker, has_timed_out=True)
+    record_loads([0.1], rates, worker=first, is_probe=True)
+    assert rates.has_timed_out("ssd")
+    record_loads([0.1], rates, worker=1 - first, is_probe=True)
+    assert not rates.has_timed_out("ssd")
+
+
 @pytest.mark.parametrize(
     ("seconds", "is_probe", "load_s"), [(0.5, True, 50), (2, True, 100), (0.5, False, 100)]
 )
