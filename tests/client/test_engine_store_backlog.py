@@ -90,11 +90,13 @@ class HeldTransfers:
 class Worker:
     """Each shard has a block of its own. The blocks count from 0, through all stores."""
 
-    def __init__(self, window_rows, batch_rows, parts=1):
+    def __init__(self, window_rows, batch_rows, parts=1, **options):
         self.transfers = HeldTransfers(window_rows)
         self.window = self.transfers.store_window
         self.copier = HookedCopier()
-        self.pipeline = StorePipeline(self.transfers, self.copier, batch_rows, NEVER_S * 1_000)
+        self.pipeline = StorePipeline(
+            self.transfers, self.copier, batch_rows, NEVER_S * 1_000, **options
+        )
         self.engine_thread = ThreadPoolExecutor(1)
         self.parts = parts
         self.blocks = count()
@@ -281,3 +283,32 @@ def test_late_lookup_does_not_cut_another_stores_batch():
         worker.copier.before_copy[5] = lambda: worker.pipeline.skip_cached(older, {})
         worker.store(8)
         assert worker.finish() == [[0, 1], list(range(2, 10))]
+
+
+def test_batch_above_one_run_leaves_half_of_the_window_to_the_next():
+    with closing(Worker(window_rows=24, batch_rows=32, run_rows=16)) as worker:
+        worker.store(32)
+        worker.await_batches(range(12), range(12, 24))
+        worker.store(16)
+        assert list(map(len, worker.finish())) == [12, 12, 8, 16]
+
+
+@pytest.mark.parametrize(("shard_mib", "window_rows"), [(20, 43), (32, 24), (36, 21), (80, 9)])
+@pytest.mark.parametrize("step_chunks", [8, 16, 32, 64])
+def test_overlap_adds_at_most_a_fifth_to_the_records(shard_mib, window_rows, step_chunks):
+    """The windows are the defaults. Each prompt fills up to three steps."""
+    run_rows = 512 // shard_mib
+    rng = random.Random(0)
+    steps = []
+    for _ in range(20):
+        whole_steps, rest = divmod(rng.randint(1, 3 * step_chunks), step_chunks)
+        steps += filter(None, [step_chunks] * whole_steps + [rest])
+
+    def count_records(**options):
+        with closing(Worker(window_rows, batch_rows=32, **options)) as worker:
+            worker.transfers.stop_holding()
+            for chunks in steps:
+                worker.store(chunks)
+            return sum(-(-len(batch) // run_rows) for batch in worker.finish())
+
+    assert count_records(run_rows=run_rows) <= 1.2 * count_records()

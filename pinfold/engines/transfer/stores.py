@@ -67,15 +67,24 @@ class _BatchPlan(NamedTuple):
 
 
 class StorePipeline:
-    """Copies stores in their order of arrival, and sends batches of up to `batch_rows` shards."""
+    """Copies stores in their order of arrival, and sends batches of up to `batch_rows` shards.
+
+    `run_rows` is the most shards of a batch that a node takes without dividing its runs.
+    """
 
     def __init__(
-        self, transfers: Transfers, copier: BlockCopier, batch_rows: int, timeout_ms: int
+        self,
+        transfers: Transfers,
+        copier: BlockCopier,
+        batch_rows: int,
+        timeout_ms: int,
+        run_rows: float = inf,
     ) -> None:
         self._transfers = transfers
         self._window = transfers.store_window
         self._copier = copier
         self._batch_rows = min(batch_rows, self._window.rows)
+        self._run_rows = run_rows
         self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
         self.copy_thread = ThreadPoolExecutor(1, "pinfold-copy")
         self._gate = DeviceGate()
@@ -204,6 +213,10 @@ class StorePipeline:
         if (store := self._select_store()) is None:
             return None
         whole_rows = min(len(store.urgent) + len(store.queued), self._batch_rows)
+        if whole_rows > self._run_rows:
+            # The node would divide this batch anyway. If two fit into the window, one is copied
+            # and hashed while the other is sent.
+            whole_rows = min(whole_rows, self._window.rows // 2)
         min_rows = 1 if store.urgent else whole_rows
         return _BatchPlan(store, min_rows, whole_rows)
 
