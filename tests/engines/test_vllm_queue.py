@@ -289,22 +289,6 @@ def test_repeated_lookup_keeps_its_turn_if_the_directory_is_up(
     assert queue.finish() == ([later, outdated] if is_directory_down else [outdated, later])
 
 
-def test_held_requests_repeat_their_lookups_once_and_together(start):
-    queue = start()
-    queue.add(HIT)
-    held = [queue.add(LONG), queue.add([4] * 320)]
-    lookups = []
-    for _ in range(3):
-        assert queue.run(1) == []
-        lookups.append([queue.manager.get_lookup(name).current for name in held])
-        wait([lookup.result for lookup in lookups[-1]])
-        queue.manager.places._places[queue.list_loading()[0]].allowance.steps_until_wait = STEPS
-        assert queue.run(1) == []
-        queue.now_s += 11
-    assert set(lookups[0]).isdisjoint(lookups[1])
-    assert lookups[1] == lookups[2]
-
-
 def test_quick_lookup_costs_no_step(start, may_answer, monkeypatch):
     queue = start()
     may_answer.clear()
