@@ -29,6 +29,7 @@ from vllm.v1.executor import multiproc_executor
 
 from tests.engines.modes import assert_modes, keep_modes_on_cpu
 from tests.engines.states_on_cpu import UnfusedStateCopies, allow_steps_of_one_token
+from tests.support.waiting import spend_time
 
 FORK = multiprocessing.get_context("fork")
 multiproc_executor.get_mp_context = lambda: FORK  # saves importing vLLM in each worker
@@ -185,6 +186,20 @@ class Engine:
         names = self.add_requests(prompts, tokens)
         answers = self.run_steps(None)
         return [answers[name] for name in names]
+
+    def generate_batch(self, prompts, step_s):
+        """Pass all prompts to one `LLM.generate`. A step that computes takes at least `step_s`."""
+        schedule = self.core.scheduler.schedule
+
+        def schedule_and_wait(*args, **kwargs):
+            step = schedule(*args, **kwargs)
+            spend_time(step_s * bool(step.total_num_scheduled_tokens))
+            return step
+
+        with patch.object(self.core.scheduler, "schedule", schedule_and_wait):
+            requests = list(map(make_request, prompts))
+            outputs = self.llm.generate(requests, self._make_params(1), use_tqdm=False)
+        return list(map(describe_output, outputs))
 
     def abort(self, request):
         self.llm.llm_engine.abort_request([request])

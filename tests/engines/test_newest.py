@@ -35,6 +35,7 @@ VLLM = [
     "test_vllm_queue.py",
     "test_vllm_races.py",
     "test_vllm_recompute.py",
+    "test_vllm_renewals.py",
     "test_vllm_reuse.py",
     "test_vllm_settings.py",
     "test_vllm_shards.py",

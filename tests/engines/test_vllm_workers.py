@@ -1,5 +1,7 @@
 """Transfers in vLLM's workers: concurrency, long prompts, failures, metrics and the self-test."""
 
+import random
+
 import pytest
 
 from pinfold import connect
@@ -60,6 +62,26 @@ def test_concurrent_prompts_all_get_full_cache_hits(cluster, model, extra):
         assert llm.read_metrics()["tokens", "used"] == 34 * 512
     with connect(cluster.endpoint) as cache:
         wait_until(lambda: not cache.status().holds, "all pins are released")
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "extra",
+    [{}, {"cpu_bytes_to_use": 16 * CHUNK_BYTES, "eviction_policy": "lru"}],
+    ids=["window", "staging pool"],
+)
+def test_long_batch_reuses_what_it_has_stored(cluster, model, extra):
+    """Four questions about each of 100 documents take over 30 s. vLLM holds about 16 prompts."""
+    documents = [make_prompt(number, 512) for number in range(100)]
+    asked = documents * 4
+    random.Random(0).shuffle(asked)
+    prompts = [each + make_prompt(1_000 + number, 200) for number, each in enumerate(asked)]
+    options = {"max_num_seqs": 64, "kv_cache_memory_bytes": 48 * CHUNK_BYTES}
+    with start_engine(model, cluster.endpoint, extra | ALWAYS_LOAD, **options) as llm:
+        answers = llm.generate_batch(prompts, step_s=0.25)
+    share = sum(answer["cached"] for answer in answers) / (3 * 512 * len(documents))
+    print(f"reused {share:.1%}")
+    assert share >= 0.95
 
 
 def test_prompt_much_larger_than_staging_buffer_loads_all_whole_chunks(cluster, model):

@@ -26,7 +26,7 @@ from pinfold.engines.vllm.model import (
     get_model_name,
     log,
 )
-from pinfold.engines.vllm.request_lookup import RequestLookup
+from pinfold.engines.vllm.request_lookup import LookupThreads, RequestLookup
 from pinfold.engines.vllm.survey import Survey
 from pinfold.settings.units import parse_duration_ms
 from pinfold.system.clock import monotonic
@@ -189,6 +189,7 @@ class Catalog:
         self.token_counts = Counter[str]()
         # Lookups must not queue behind transfers.
         self._poller = ThreadPoolExecutor(options.threads, "pinfold-lookup")
+        self._renewer = ThreadPoolExecutor(options.threads, "pinfold-renewal")
         self._events = deque[Any]()
         self._announced: Inventory | None = None
         if options.enable_kv_events and spec.kv_events_config.enable_kv_cache_events:
@@ -200,6 +201,7 @@ class Catalog:
             )
 
     def _close(self) -> None:
+        self._renewer.shutdown(cancel_futures=True)
         self._poller.shutdown(cancel_futures=True)
         if self._announced is not None:
             self._announced.close()
@@ -263,7 +265,8 @@ class Catalog:
         """
         make_template = partial(self._make_key_template, request.request_id)
         prompt = self.get_request_lookup_record(request.request_id)
-        prompt.lookup = RequestLookup(request, groups, self._answers, self._poller, make_template)
+        threads = LookupThreads(needed=self._poller, renewals=self._renewer)
+        prompt.lookup = RequestLookup(request, groups, self._answers, threads, make_template)
         if is_handoff:
             self.start_handoff_wait(request.request_id, prompt.lookup.list_handoff_chunks())
         else:
