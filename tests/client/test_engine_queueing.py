@@ -224,11 +224,26 @@ def test_random_queue_keeps_its_order_and_empties(places, seed):
     assert not waiting
     assert not loading
     assert not places._requests
+    assert not places._waiting
     assert not places._places
     assert not places._loads
     assert not places._turns._sorted
     assert not holds_new(places, "new", LONG_TOKENS, priority=9)
     assert places.count_other_queued_tokens("new") == 0
+
+
+def test_long_queue_holds_only_a_failed_load(places):
+    start_hit(places, "failed")
+    start_hit(places, "loading")
+    assert all(holds_new_miss(places, number) for number in range(128))
+    assert not holds_new_miss(places, 128)
+    assert not places.try_hold_again(1)
+    places.end_load("failed", has_failed=True)
+    assert places.try_hold("failed", HIT_TOKENS, is_hit=False)
+    assert not places.try_hold_again("failed")
+    places.start_prefill("failed")
+    places.remove_request(128)
+    assert places.try_hold_again(2)
 
 
 def test_queue_counts_the_prompts_that_do_not_run(places):

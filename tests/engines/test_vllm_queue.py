@@ -25,7 +25,7 @@ class Queue:
         self.may_load = Event()
         self.is_load_intact = True
         self.scheduled = []
-        for module in ("lookups", "vllm.manager", "vllm.request_lookup"):
+        for module in ("lookups", "vllm.manager", "vllm.renewals", "vllm.request_lookup"):
             monkeypatch.setattr(f"pinfold.engines.{module}.monotonic", lambda: self.now_s)
         self.cache(HIT)
         engine.forward = lambda step: self.scheduled.extend(step.num_scheduled_tokens)
@@ -287,6 +287,14 @@ def test_repeated_lookup_keeps_its_turn_if_the_directory_is_up(
     assert queue.run(1) == [later] * is_directory_down
     may_answer.set()
     assert queue.finish() == ([later, outdated] if is_directory_down else [outdated, later])
+
+
+@pytest.mark.parametrize(("waiting", "is_held"), [(128, True), (129, False)])
+def test_long_queue_waits_for_no_load(start, waiting, is_held):
+    queue = start()
+    queue.add(HIT)
+    first, *_ = [queue.add([10 + number] * 40) for number in range(waiting)]
+    assert queue.run(1) == ([] if is_held else [first])
 
 
 def test_quick_lookup_costs_no_step(start, may_answer, monkeypatch):
