@@ -127,6 +127,22 @@ def test_source_misses_from_its_timeout_until_a_probe_succeeds(start, model):
     assert not manager.places._requests
 
 
+def test_log_names_the_source_that_is_off_and_its_return(start, monkeypatch):
+    sources = start()
+    lines = []
+    for level in ("warning", "info"):
+        record = lambda text, *args: lines.append(text % args)  # noqa: E731
+        monkeypatch.setattr(f"pinfold.engines.vllm.model.log.{level}", record)
+    sources.hang_ssd()
+    assert sources.serve(ON_SSD, IN_DRAM) == [0, CHUNKS]
+    sources.is_ssd_hung = False
+    sources.now_s += 10
+    assert sources.serve(ON_SSD) == [CHUNKS]
+    off, back = [line for line in lines if " hits from " in line]
+    assert off.startswith("pinfold: recomputing hits from n1/SSD, because a load from it has timed")
+    assert back == "pinfold: loading hits from n1/SSD again"
+
+
 def test_first_hit_after_a_pause_waits_for_its_probe(start):
     sources = start()
     sources.hang_ssd()

@@ -17,6 +17,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerM
 
 from pinfold.engines.queueing import Allowance
 from pinfold.engines.rates import PROBE_SHARE, SHORT_LOAD_S, LoadSample, is_load_too_slow
+from pinfold.engines.source_log import SourceLog
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import log
@@ -59,6 +60,7 @@ class RecomputePolicy:
         self._manager = manager
         self._may_decline = may_decline
         self.rates = manager.rates
+        self._source_log = SourceLog(self.rates, log)
         self._prefills: dict[str, _Prefill] = {}
         self._declined_tokens: dict[str, int] = {}
         """Those of this step, by request. A request may still be held, or fail to get blocks."""
@@ -66,6 +68,11 @@ class RecomputePolicy:
         self._awaited_probes: dict[str, Allowance] = {}
         """The sources whose hits wait for a probe."""
         wrap_method(scheduler, "update_from_output", self._on_step_end)
+
+    def record_load(self, sample: LoadSample) -> None:
+        self.rates.record_load(sample)
+        if self._may_decline:
+            self._source_log.note_sample(sample.source, monotonic())
 
     def limit_hit(self, request: str, start: int, hit_tokens: int) -> int | None:
         """Return how many tokens of a hit to load, or None while a probe has yet to show that.
@@ -78,6 +85,8 @@ class RecomputePolicy:
         sources = self._manager.find_hit_sources(request, start, end)
         timed_out = set(filter(self.rates.has_timed_out, set(sources.values())))
         suspects = {chunk: source for chunk, source in sources.items() if source in timed_out}
+        for source in timed_out:
+            self._source_log.note_timeout(source, monotonic())
         if suspects:
             end = self._manager.find_hit_end(request, start, end, missing=suspects)
             sources = self._manager.find_hit_sources(request, start, end) if end > start else {}
@@ -88,6 +97,9 @@ class RecomputePolicy:
             # A source that is slow only beside other loads needs no probe, as those measure it.
             if is_load_too_slow(self.rates.estimate_load_s(load), prefill_s):
                 suspects |= sources
+                self._source_log.note_slow_load(load, prefill_s, monotonic())
+            else:
+                self._source_log.note_busy_link(load, prefill_s, monotonic())
         if suspects:
             self._start_probes(request, suspects, start, hit_tokens)
             if not self._awaited_probes.keys().isdisjoint(suspects.values()):
@@ -122,10 +134,6 @@ class RecomputePolicy:
         """Call once a request has its blocks."""
         if tokens := self._declined_tokens.pop(request, 0):
             self._manager.token_counts["declined"] += tokens
-            log.info_once(
-                "pinfold: recomputing hits whose load would take longer; "
-                'vllm:pinfold_tokens counts them as "declined"'
-            )
 
     def start_step(self, scheduler_output: Any) -> list[Transfer]:
         """Time the step's new prompts, and return its probes."""
