@@ -22,7 +22,7 @@ from tests.compatibility.releases import COMMITS
 
 PROBE = "vllm_backlogs_probe"
 SEEDS = range(24)
-REUSED_SHARE_MIN = 0.95
+REUSED_SHARE_MIN = 0.99
 STEPS_RATIO_MAX = 1.25
 EXTRA_STEPS_MAX = 20
 """A backlog takes at most that multiple of the steps without a cache, and these."""

@@ -8,6 +8,7 @@ from tests.engines.helpers import SLOW, require_engine
 
 pytestmark = require_engine("vllm")
 RECOVERY_S = 10
+SMALL_BACKLOG = 46
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +43,19 @@ def test_workload_is_within_its_bounds(engines, seed):
     assert compare(engines, seed).list_missed_bounds() == []
 
 
+def test_small_backlog_is_within_its_bounds():
+    from tests.engines import modelless  # noqa: F401  # it must import vLLM first
+
+    # isort: split
+    from benchmarks.vllm_backlog_draws import draw_backlog
+    from benchmarks.vllm_backlogs import compare
+    from benchmarks.vllm_backlogs_probe import measure
+
+    comparison = compare(draw_backlog(SMALL_BACKLOG), measure)
+    assert comparison.ours.reusable_chunks > comparison.uncached.reused_chunks
+    assert comparison.list_missed_bounds() == []
+
+
 def test_batch_on_a_healthy_link_loads_every_hit(engines):
     from benchmarks.vllm_trials import BATCH, Shape, Trial
 
@@ -58,7 +72,7 @@ def test_highest_priority_waits_about_as_long_as_without_a_cache(engines):
 
 @pytest.mark.parametrize("fault", ["hung node", "very slow link"])
 @pytest.mark.parametrize("interval_s", [0.5, 7, 60])
-def test_hits_return_within_ten_seconds_of_a_faults_end(engines, fault, interval_s):
+def test_hits_return_within_ten_seconds_of_a_faults_end(engines, fault, interval_s, monkeypatch):
     from benchmarks import vllm_queue_probe as probe
 
     rng = random.Random(f"{fault} {interval_s}")
@@ -66,6 +80,11 @@ def test_hits_return_within_ten_seconds_of_a_faults_end(engines, fault, interval
     arrivals = [probe.Arrival(interval_s * user, user, size, 1) for user, size in enumerate(sizes)]
     slow_link = probe.Link(100 * probe.LINK_CHUNK_S, probe.BATCH_CHUNKS)
     faulty_link = probe.HungLink() if fault == "hung node" else slow_link
+
+    lines = []
+    for level in ("warning", "info"):
+        record = lambda text, *args: lines.append(text % args)  # noqa: E731
+        monkeypatch.setattr(f"pinfold.engines.vllm.model.log.{level}", record)
 
     def list_recomputed(link, pause_s):
         run = make_run(link, arrivals, pause_s)
@@ -77,3 +96,6 @@ def test_hits_return_within_ten_seconds_of_a_faults_end(engines, fault, interval
         assert arrivals[-1] in list_recomputed(faulty_link, pause_s=1)
         recomputed = list_recomputed(probe.make_link("pinfold"), pause_s=interval_s)
     assert [each for each in recomputed if each.time_s + interval_s >= RECOVERY_S] == []
+    changes = [line for line in lines if " hits from " in line and "other loads" not in line]
+    assert ("timed out" if fault == "hung node" else "too slow") in changes[0]
+    assert changes[-1].endswith("n1/DRAM again")

@@ -31,6 +31,8 @@ from benchmarks import (
     ssd_hits,
     ssd_rate,
     usable_hits,
+    vllm_backlog_draws,
+    vllm_backlogs,
     vllm_queue,
     vllm_seeds,
 )
@@ -240,6 +242,33 @@ def test_queue_seeds_keep_their_meaning() -> None:
     trial = vllm_seeds.draw_trial(90)
     shapes = {(0, 40, 0): 9, (0, 212, 0): 25, (3, 12, 2): 17, (8, 158, 2): 22, (63, 1, 2): 7}
     assert (Counter(trial.shapes), trial.load, trial.fault) == (shapes, 1.58, "")
+
+
+def test_backlog_seeds_keep_their_meaning() -> None:
+    backlog = vllm_backlog_draws.draw_backlog(46)
+    sizes = len(backlog.questions), len(backlog.events), max(backlog.document_chunks)
+    assert (backlog.name, sizes, backlog.device_prompts) == ("seed 46, batch", (195, 14, 110), 38)
+
+
+@pytest.mark.parametrize(
+    "miss", [{}, {"reused_chunks": 98}, {"stale_loads": 1}, {"steps": 146}, {"step_reads": 129}]
+)
+def test_backlog_misses_each_bound(miss) -> None:
+    outcome = vllm_backlogs.Outcome(
+        reusable_chunks=100,
+        reused_chunks=99,
+        computed_chunks=1,
+        stale_loads=0,
+        mean_wait_s=1,
+        steps=145,
+        step_cpu_ms=1,
+        step_reads=128,
+        lookups=1,
+    )
+    backlog = vllm_backlog_draws.draw_backlog(46)
+    uncached = outcome._replace(steps=100)
+    comparison = vllm_backlogs.Comparison(backlog, outcome._replace(**miss), uncached)
+    assert len(vllm_backlogs.list_failures([comparison])) == len(miss)
 
 
 def compare_queue_seed(seed, waits_s):
