@@ -31,6 +31,12 @@ def lower_lookup_thresholds(_):
         patch(name, value).start()
 
 
+def renew_in_every_step(_):
+    """With this, the short queues of a test meet renewals at any point of a request's wait."""
+    patch("pinfold.engines.vllm.request_lookup.RENEWAL_S", 0).start()
+    patch("pinfold.engines.vllm.renewals.SCAN_INTERVAL_S", 0).start()
+
+
 def lengthen_lookup_timeouts(_):
     for name, value in LONG_LOOKUP_TIMEOUTS.items():
         patch(name, value).start()

@@ -35,6 +35,7 @@ from tests.engines.differential import References, Scenario, WrongAnswer
 from tests.engines.drafts import skip_without_speculation
 from tests.engines.helpers import SLOW, list_seeds, require_engine
 from tests.engines.patches import (
+    renew_in_every_step,
     skip_layer_in_loads,
     skip_self_test_of_shards,
     swap_two_shards,
@@ -69,7 +70,8 @@ def draw(seed):
 @pytest.mark.parametrize("seed", list_seeds(80, CI_SEEDS))
 @pytest.mark.seed_share
 def test_tokens_equal_those_without_a_cache(references, seed, tmp_path):
-    scenario = Scenario(seed, draw(seed), references)
+    patches = () if seed % 3 else (renew_in_every_step,)
+    scenario = Scenario(seed, draw(seed), references, patches=patches)
     scenario.run(tmp_path / "cluster")
     print(f"seed {seed}: {scenario.counts}")
 

@@ -65,11 +65,7 @@ def test_concurrent_prompts_all_get_full_cache_hits(cluster, model, extra):
 
 
 @SLOW
-@pytest.mark.parametrize(
-    "extra",
-    [{}, {"cpu_bytes_to_use": 16 * CHUNK_BYTES, "eviction_policy": "lru"}],
-    ids=["window", "staging pool"],
-)
+@pytest.mark.parametrize("extra", [{}, {"eviction_policy": "lru"}], ids=["window", "staging pool"])
 def test_long_batch_reuses_what_it_has_stored(cluster, model, extra):
     """Four questions about each of 100 documents take over 30 s. vLLM holds about 16 prompts."""
     documents = [make_prompt(number, 512) for number in range(100)]
