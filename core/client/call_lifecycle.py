@@ -127,6 +127,8 @@ def expire_call(ctx: StepContext, record: CallRecord) -> None:
         fail_call(ctx, record, record.put_off, definite=True)
         return
     detail = f"timed out in step {record.step}"
+    if record.is_skipped:
+        detail = "skipped, because the link to the node was overloaded and it would have been late"
     if not ctx.state.term:
         detail = f"no response was ever received from {', '.join(ctx.config.directories)}"
     fail_call(
@@ -234,6 +236,7 @@ def _skip_transfer(ctx: StepContext, record: CallRecord, queue: list[CallId]) ->
     while True:
         leave_lane(ctx, record)
         record.is_skipped = True
+        ctx.count_event("transfers_skipped")
         if not (queue and lanes.is_continuation(ctx.state.calls[queue[0]], record)):
             return
         record = ctx.state.calls[queue[0]]

@@ -92,10 +92,13 @@ class Network:
         """Wait for all running calls, and count the pages of `calls` before the first failure."""
         while self._running:
             self._run_next_event()
-        results = [self._results[each.call] for each in calls]
-        if isinstance(calls[0].op, GetChunks):
-            results = results[0].value
+        results = self.list_results(calls)
         return len(list(takewhile(lambda result: not isinstance(result, Failed), results)))
+
+    def list_results(self, calls):
+        """Return one result for each page of finished calls."""
+        results = [self._results[each.call] for each in calls]
+        return results[0].value if isinstance(calls[0].op, GetChunks) else results
 
     def advance(self, ms):
         end = self.now + ms

@@ -114,6 +114,21 @@ def test_late_run_is_not_started_and_neither_is_its_shorter_successor():
     assert network.now - began >= 1_800 - 1  # CALL-4
 
 
+@BOTH_WAYS
+def test_skipped_transfer_is_counted_and_blames_the_link(is_load):
+    network = Network(rate=GBIT)
+    ops = prepare(network, is_load)
+    counters = network.machines["c"].state.counters
+    assert "transfers_skipped" not in counters
+    calls = network.start("c", ops, 1_300)
+    assert 0 < network.finish(calls) < PAGES
+    assert network.sent_pages < PAGES
+    refusal = network.list_results(calls)[-1].refusal
+    assert refusal.reason == "DeadlineReached"
+    assert "the link to the node was overloaded" in refusal.detail
+    assert counters["transfers_skipped"] > 0
+
+
 def test_skipped_store_goes_on_at_another_node():
     """Its node loses the reservation, so the put starts again where the link is idle."""
     network = Network(rate=GBIT / 2, page_bytes=8 << 20, nodes=("n1", "n2"))
