@@ -84,6 +84,7 @@ MOVED: Final = {
         "exiting": "pinfold.embed.exiting",
         "filling": "futures",
         "nearby": "shared_memory",
+        "streams": "cuda_binding",
     },
     "pinfold.core": {"agreement": "audit", "chance": "prng"},
     "pinfold.core.client": {

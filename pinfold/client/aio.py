@@ -32,9 +32,9 @@ from pinfold.client.batches import RequestBatch
 from pinfold.client.bringing import Brought, ChainTransfer
 from pinfold.client.calls import Group, Request
 from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
+from pinfold.client.cuda_binding import bind_caller_cuda_streams
 from pinfold.client.options import ClientOptions
 from pinfold.client.promotion_wait import PromotionWait
-from pinfold.client.streams import bind_caller_cuda_streams
 from pinfold.client.writer import WRITE_WINDOW, SteppedWriter
 from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
