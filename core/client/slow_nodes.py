@@ -1,10 +1,7 @@
 """Steers puts away from a node behind a slow link.
 
 Such a node's heartbeats are small and arrive in time, so only writers can detect the problem.
-
-A write of at least 32 KiB is slow if it takes longer than 25 ms plus its transfer at 10 MB/s. After
-three in a row, the client's puts avoid that node for 10 s, unless they name it or most of the
-client's nodes are slow. Streaming writes (`begin`) are not timed.
+The specification has the rule in "Slow and unreachable peers".
 """
 
 from __future__ import annotations

@@ -3,20 +3,7 @@
 A node that leaves a request unanswered is probed, also after the request's call has ended. The
 findings steer only this client's own requests (see "Broken links" in protocol.md).
 
-Each kind of broken link, its detection and the response:
-
-- `client ... <-> node N`: A transfer and the following probes get no response for twice
-  `client.node_attempt` (2 s). This client's lookups and puts avoid the node until it responds, for
-  up to ten minutes at a time.
-- `node N <-> node M`: A fetch waits for 2 s. The report ends after a minute, unless another fetch
-  waits. Replicas go to other nodes.
-- `node N <-> directory ADDRESS`: For 4 s, the node reaches only some of the directories. The leader
-  yields if a standby reaches more nodes.
-- `directory -> node N`: The node receives nothing for one lease. The same, and the node gets no new
-  copies.
-
-An unpinned read moves to another copy when its node has been silent for `client.node_attempt`, or
-for its share of the timeout: a third with two copies.
+The specification has each kind of broken link in "Slow and unreachable peers".
 
 A client's report never changes the leader or another client's routes. The leader lists up to 64
 links per tenant, and hides them from other tenants. Clients detect broken links only on the
