@@ -209,7 +209,7 @@ def test_renewals_cost_a_batch_of_short_misses_one_step(start):
 def test_steps_do_not_read_a_long_queue_of_hits(start, new_chunks):
     """More hits than `max_num_seqs` can load at once."""
     clocked = start(device_prompts=4, max_num_seqs=4)
-    documents = [[10 + number] * 2 for number in range(250)]
+    documents = [[10 + number] * 2 for number in range(300)]
     clocked.other.serve_cold(*documents)
     clocked.add_misses(24)
     names = clocked.add(*[each + [5] * new_chunks for each in documents], max_offload_tokens=0)
@@ -217,6 +217,20 @@ def test_steps_do_not_read_a_long_queue_of_hits(start, new_chunks):
     asked = clocked.run_until_started(*names[:100])
     assert max(asked) <= device_chunks // (2 + new_chunks) + 2
     assert clocked.count_cached_chunks(*names) == [2] * len(names)
+
+
+def test_outdated_short_hit_passes_a_hold_and_long_misses_do_not_ask(start):
+    clocked = start(device_prompts=8)
+    clocked.other.serve_cold(DOCUMENT, [3] * 2)
+    clocked.add(DOCUMENT)
+    misses = clocked.add_misses(40)
+    [short] = clocked.add([3] * 2)
+    clocked.lookups.clear()
+    clocked.now_s += 11
+    clocked.step_s = 0.01
+    clocked.run_until_started(short)
+    assert not clocked.started_s.keys() & set(misses[1:])
+    assert not {name for name, _ in clocked.lookups} & set(misses[20:])
 
 
 def test_renewals_ask_about_a_common_prefix_once(start):

@@ -79,17 +79,19 @@ class Renewals:
         """Raise RuntimeError if vLLM has renamed them. It creates them after its connector."""
         require_vllm_attributes(self._scheduler, "waiting", "kv_holding_waiting")
 
-    def must_wait(self, lookup: RequestLookup) -> bool:
+    def is_needed(self, lookup: RequestLookup) -> bool:
         """Return whether a request needs a newer answer before it starts."""
         self._count_waits_for_directory()
-        if not lookup.try_await_renewal():
-            return False
-        # vLLM reads on behind the requests that it has passed over, however far from their turn.
-        if len(self._pass.deferred) <= self._front_size:
-            lookup.start_awaited_renewal()
-            self._pass.awaited = lookup
-            self._pass.awaited_since_s = min(self._pass.awaited_since_s, monotonic())
-        return True
+        return lookup.try_await_renewal()
+
+    def is_pass_in_front(self) -> bool:
+        """vLLM reads on behind the requests that it has passed over, even far from their turn."""
+        return len(self._pass.deferred) <= self._front_size
+
+    def start_awaited(self, lookup: RequestLookup) -> None:
+        lookup.start_awaited_renewal()
+        self._pass.awaited = lookup
+        self._pass.awaited_since_s = min(self._pass.awaited_since_s, monotonic())
 
     def record_deferral(self, lookup: RequestLookup) -> None:
         self._pass.deferred.append(lookup)
