@@ -235,14 +235,14 @@ def test_random_queue_keeps_its_order_and_empties(places, seed):
 def test_long_queue_holds_only_a_failed_load(places):
     start_hit(places, "failed")
     start_hit(places, "loading")
-    assert all(holds_new_miss(places, number) for number in range(128))
-    assert not holds_new_miss(places, 128)
+    assert all(holds_new_miss(places, number) for number in range(160))
+    assert not holds_new_miss(places, 160)
     assert not places.try_hold_again(1)
     places.end_load("failed", has_failed=True)
     assert places.try_hold("failed", HIT_TOKENS, is_hit=False)
     assert not places.try_hold_again("failed")
     places.start_prefill("failed")
-    places.remove_request(128)
+    places.remove_request(160)
     assert places.try_hold_again(2)
 
 

@@ -289,7 +289,7 @@ def test_repeated_lookup_keeps_its_turn_if_the_directory_is_up(
     assert queue.finish() == ([later, outdated] if is_directory_down else [outdated, later])
 
 
-@pytest.mark.parametrize(("waiting", "is_held"), [(128, True), (129, False)])
+@pytest.mark.parametrize(("waiting", "is_held"), [(160, True), (161, False)])
 def test_long_queue_waits_for_no_load(start, waiting, is_held):
     queue = start()
     queue.add(HIT)
