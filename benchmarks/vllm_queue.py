@@ -204,6 +204,7 @@ def run(_size: RunSize) -> SectionResult:
     full = section.tables[0]
     published = [row for case, row in zip(CASES, full.rows, strict=True) if case.name in PUBLISHED]
     section.tables.append(Table(full.title, full.head, published))
-    section.tables.append(vllm_seeds.make_table(fitted, others))
+    section.tables.append(vllm_seeds.make_table(fitted + others))
+    section.tables.append(vllm_seeds.make_bounds_table(fitted, others))
     section.failures += vllm_seeds.list_failures(fitted)
     return section

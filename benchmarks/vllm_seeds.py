@@ -19,7 +19,9 @@ from benchmarks.measure import Table, log_progress
 from benchmarks.vllm_trials import BATCH, SHAPE_TOKENS, Shape, Trial, describe_load
 
 FITTED_SEEDS = range(120)
-"""The seeds to which the bounds were fitted."""
+"""The seeds to which the bounds were fitted. Others can exceed them: if hits are very short, the
+steps for their loads cost more than they save.
+"""
 OTHER_SEEDS = range(120, 180)
 REQUESTS = 80
 PROMPT_TOKENS_MIN = 500
@@ -152,31 +154,31 @@ def _format_spread(values: Sequence[float]) -> str:
     return f"{median(values):.2f} / {max(values):.2f}"
 
 
-def make_table(*seed_ranges: Sequence[Comparison]) -> Table:
-    head = (
-        "Seeds",
-        "Condition",
-        "Mean ratio",
-        "Its geometric mean",
-        "Worst delay, s",
-        "Relative delay",
-        "Beyond a bound",
-    )
-    table = Table("Generated workloads against no cache: the median / the worst seed", head, [])
+def make_table(comparisons: Sequence[Comparison]) -> Table:
+    head = "Condition", "Seeds", "Mean wait, relative to no cache", "Worst delay of a request, s"
+    table = Table("Generated workloads: the median / the worst seed", head, [])
+    for fault in dict.fromkeys(each.trial.fault for each in comparisons):
+        selected = [each for each in comparisons if each.trial.fault == fault]
+        row = (
+            (fault or "healthy").capitalize(),
+            len(selected),
+            _format_spread([each.mean_ratio for each in selected]),
+            _format_spread([max(0.0, each.worst_delay_s) for each in selected]),
+        )
+        table.rows.append(row)
+    return table
+
+
+def make_bounds_table(*seed_ranges: Sequence[Comparison]) -> Table:
+    head = "Seeds", "Geometric mean of the healthy ones", "Beyond a bound"
+    table = Table("Generated workloads against their bounds", head, [], is_published=False)
     for comparisons in seed_ranges:
-        for fault in dict.fromkeys(each.trial.fault for each in comparisons):
-            selected = [each for each in comparisons if each.trial.fault == fault]
-            missed = [each for each in selected if each.list_missed_bounds()]
-            row = (
-                f"{comparisons[0].trial.seed} to {comparisons[-1].trial.seed}",
-                fault or "healthy",
-                _format_spread([each.mean_ratio for each in selected]),
-                f"{geometric_mean(each.mean_ratio for each in selected):.2f}",
-                _format_spread([max(0.0, each.worst_delay_s) for each in selected]),
-                _format_spread([max(0.0, each.delay_ratio) for each in selected]),
-                f"{len(missed)} of {len(selected)}",
-            )
-            table.rows.append(row)
+        row = (
+            f"{comparisons[0].trial.seed} to {comparisons[-1].trial.seed}",
+            f"{compute_healthy_mean(comparisons):.3f}",
+            sum(bool(each.list_missed_bounds()) for each in comparisons),
+        )
+        table.rows.append(row)
     return table
 
 
