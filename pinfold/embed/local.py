@@ -50,7 +50,14 @@ from pinfold.embed.folder import (
     restore_deleted_metadata,
 )
 from pinfold.embed.order_file import OrderFile
-from pinfold.embed.sharing import CLOSE_MS, FOLDERS, ClosedLoop, SharedLoop
+from pinfold.embed.sharing import (
+    CLOSE_MS,
+    DISK_FOLDER,
+    FOLDERS,
+    METADATA_FOLDER,
+    ClosedLoop,
+    SharedLoop,
+)
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import require_native_threads, run_to_completion
 from pinfold.loops.logs import Log, make_log
@@ -306,10 +313,12 @@ class _LocalWire(_InMemoryTransport):
         store = open_store()
         try:
             if path is not None and settings.node.ssd_bytes >= SLOT_BYTES:
-                disk = self._open_disk(path / "ssd")
+                disk = self._open_disk(path / DISK_FOLDER)
                 stack.callback(disk.close)
                 if self._open_disk is open_disposable_disk and isinstance(disk, SsdTier):
-                    usable = limit_to_usable_bytes(settings.node.ssd_bytes, disk, path / "ssd")
+                    usable = limit_to_usable_bytes(
+                        settings.node.ssd_bytes, disk, path / DISK_FOLDER
+                    )
                     settings = evolve(settings, node=evolve(settings.node, ssd_bytes=usable))
                 if not store.term:
                     restore_deleted_metadata(store, disk, name)
@@ -539,7 +548,7 @@ def _open_metadata_store(path: Path | None, log: Log) -> MetadataStore:
     backing_store = (
         MemoryStore(RECORD_TYPES, check=False)
         if path is None
-        else _open_revision_ceiling_store(path / "directory")
+        else _open_revision_ceiling_store(path / METADATA_FOLDER)
     )
     return CeilingStore(
         backing_store,

@@ -7,6 +7,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -18,6 +19,9 @@ from pinfold.embed.exiting import flush_at_exit
 LOG: Final = logging.getLogger("pinfold.local")
 CLOSE_MS: Final = 60_000
 """Time allowed for flushing memory to disk on close."""
+METADATA_FOLDER: Final = "directory"
+DISK_FOLDER: Final = "ssd"
+"""The subfolders of a cache's folder. It holds a lock in each."""
 
 
 class SharedLoop:
@@ -66,7 +70,21 @@ class _Opened(NamedTuple):
 
     shared: weakref.ref[SharedLoop]
     loop: weakref.ref[Loop]
-    is_on_disk: bool
+    subfolders: set[tuple[int, int]]
+    """Those that the cache has opened, by device and inode. A cache in memory has none."""
+
+    def has_lost(self, folder: Path) -> bool:
+        """Return whether the folder was deleted or emptied, so that the cache cannot write to it."""
+        return bool(self.subfolders) and self.subfolders.isdisjoint(_identify_subfolders(folder))
+
+
+def _identify_subfolders(folder: Path) -> set[tuple[int, int]]:
+    identities = set()
+    for name in METADATA_FOLDER, DISK_FOLDER:
+        with suppress(OSError):
+            status = (folder / name).stat()
+            identities.add((status.st_dev, status.st_ino))
+    return identities
 
 
 class _Folders:
@@ -104,20 +122,20 @@ class _Folders:
                 shared = SharedLoop(start_loop(None), user, options, folder)
                 self._warn_once(key)
             self._opened = {path: each for path, each in self._opened.items() if each.loop()}
-            is_on_disk = shared.busy_folder is None
-            self._opened[key] = _Opened(weakref.ref(shared), weakref.ref(shared.loop), is_on_disk)
+            subfolders = set() if shared.busy_folder else _identify_subfolders(key)
+            self._opened[key] = _Opened(weakref.ref(shared), weakref.ref(shared.loop), subfolders)
             return shared
 
     def join(self, folder: Path, user: object, options: object) -> SharedLoop | None:
         """Join this process's cache on a folder. Return None if the folder is free or deleted."""
         with self._lock:
             key = folder.resolve()
-            is_open = key in self._opened and self._opened[key].is_on_disk and key.is_dir()
-            return self._join(key, user, options) if is_open else None
+            is_on_disk = key in self._opened and self._opened[key].subfolders
+            return self._join(key, user, options) if is_on_disk else None
 
     def _join(self, key: Path, user: object, options: object) -> SharedLoop | None:
         """Return the running cache of a folder, or wait until a closing one has released it."""
-        if key not in self._opened:
+        if key not in self._opened or self._opened[key].has_lost(key):
             return None
         shared = self._opened[key].shared()
         if shared and shared.try_add_user(user):

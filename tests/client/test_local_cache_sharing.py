@@ -14,6 +14,7 @@ import pinfold
 from pinfold.backends.base import StoreBusy
 from tests.client.test_local_cache import make_key
 from tests.support.measuring import list_mappings
+from tests.support.waiting import wait_until
 
 CHILD = """
 import os, sys, pinfold
@@ -154,6 +155,45 @@ def test_cell_that_runs_again_replaces_a_deleted_folder(tmp_path):
             put(second, "a")
     with open_cache(folder, busy_ok=False) as reopened:
         assert list_hits(reopened, "a") == ["a"]
+
+
+def delete_contents(folder):
+    """Do what `rm -rf folder/*` does."""
+    subprocess.run(["rm", "-rf", *folder.glob("[!.]*")], check=True)
+
+
+@pytest.mark.parametrize("closes", ["before", "after"])
+def test_cell_that_runs_again_replaces_an_emptied_folder(tmp_path, closes):
+    (tmp_path / ".ipynb_checkpoints").mkdir()
+    with open_cache(tmp_path) as first:
+        put(first, "a")
+        wait_until(lambda: not first._loop.transport._node.machine.state.unwritten)
+        delete_contents(tmp_path)
+        with open_cache(tmp_path) as second:
+            if closes == "before":
+                first.close()
+            put(second, "b")
+            assert list_hits(second, "ab") == ["b"]
+    with open_cache(tmp_path, busy_ok=False) as reopened:
+        assert list_hits(reopened, "ab") == ["b"]
+
+
+def test_emptied_folder_that_another_process_took_is_busy(tmp_path):
+    with open_cache(tmp_path):
+        delete_contents(tmp_path)
+        with open_in_other_process(tmp_path), open_cache(tmp_path) as second:
+            with pytest.raises(StoreBusy, match="would leave its files"):
+                second.purge("default")
+
+
+@pytest.mark.parametrize("name", ["directory", "ssd"])
+def test_partly_deleted_folder_is_still_shared(tmp_path, name):
+    """The open cache holds a lock in the other subfolder, so a new one could not start."""
+    with open_cache(tmp_path) as first:
+        shutil.rmtree(tmp_path / name)
+        with open_cache(tmp_path) as second:
+            put(second, "a")
+            assert list_hits(first, "a") == ["a"]
 
 
 def test_finders_file_neither_warns_nor_blocks(tmp_path, capfd, caplog):
