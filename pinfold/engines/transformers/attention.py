@@ -6,6 +6,7 @@ of tokens. Converting and reading it slows a CPU, and it rules out CUDA's fastes
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,7 +18,7 @@ from pinfold.engines.transformers.costs import QUERY_TOKENS
 
 
 class CompactMasks(TorchFunctionMode):
-    """Replaces each plainly causal mask of one pass by a form that has no entry for each pair.
+    """Replaces each plainly causal mask of one pass by a form that is not read for each pair.
 
     A mode is local to its thread. Another attention implementation would have to be named in the
     model's configuration, which all threads share.
@@ -25,8 +26,11 @@ class CompactMasks(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._verdicts: list[tuple[torch.Tensor, bool]] = []
-        """Layers share their masks, so each is examined once."""
+        self._verdicts: list[tuple[weakref.ref[torch.Tensor], bool]] = []
+        """Layers share their masks, so each is examined once.
+
+        The references are weak, because each layer on a second device gets its own copy.
+        """
 
     def __torch_function__(
         self,
@@ -50,10 +54,10 @@ class CompactMasks(TorchFunctionMode):
         if mask is None or mask.dtype != torch.bool or mask.shape[-2:] != shape:
             return False
         for known, verdict in self._verdicts:
-            if known is mask:
+            if known() is mask:
                 return verdict
         verdict = _is_causal_after_prefix(mask)
-        self._verdicts.append((mask, verdict))
+        self._verdicts.append((weakref.ref(mask), verdict))
         return verdict
 
 

@@ -55,7 +55,7 @@ class LiveModel:
         self._engine = engine
         self._log = log
         self._weights = LiveWeights(model, revision, remembers=True)
-        # PEFT and `torch.compile` wrap the model.
+        # PEFT and `torch.compile` wrap the model. `generate` bypasses them, so the passes do too.
         bases = [
             each for each in model.modules() if isinstance(each, _transformers.PreTrainedModel)
         ]
@@ -150,7 +150,7 @@ class LiveModel:
         arguments[self.cache_argument] = past
         ids = torch.tensor(rows, device=device)
         with torch.no_grad(), CompactMasks() if start else nullcontext():
-            self._model(input_ids=ids, use_cache=True, **arguments)
+            self._base(input_ids=ids, use_cache=True, **arguments)
 
     def make_position_arguments(self, paddings: list[int], width: int) -> dict[str, Any]:
         """Return the arguments of `generate` that keep it from reading another call's state.
