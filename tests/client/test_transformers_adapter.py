@@ -294,7 +294,7 @@ def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
     "options",
     [
         {"prompt": torch.cat([PROMPT, 0 * PROMPT], 1)},
-        {"num_beams": 2},
+        {"synced_gpus": False, "cache_implementation": "dynamic", "prefill_chunk_size": 50},
         {"attention_mask": (PROMPT > 10).long()},
         {"use_cache": False},
         {"prompt": PROMPT * (PROMPT > 10)},

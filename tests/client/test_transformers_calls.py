@@ -1,6 +1,8 @@
 """`PrefixCache` with batches, several samples, stopped replies and threads."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from importlib import import_module
 from importlib.util import find_spec
 
 import pytest
@@ -21,6 +23,7 @@ from tests.support.architectures import (
     ask,
     build_model,
     draw_tokens,
+    list_architectures,
     make_inputs,
     press_ctrl_c,
 )
@@ -71,6 +74,47 @@ def test_batch_hits_only_what_all_rows_share(cache):
     ask(cached, DOCUMENT)
     others = [5, *DOCUMENT], DOCUMENT[:25] + DOCUMENT, DOCUMENT[:30], DOCUMENT
     assert [ask(cached, DOCUMENT, other).hit for other in others] == [0, 20, 30, 69]
+
+
+@pytest.mark.parametrize("name", list_architectures("Llama-3", "Gemma-3-1B", "Qwen3.5"))
+def test_beams_load_and_store_their_prompt(cache, name, caplog):
+    cached = make_prefix_cache(build_model(name), cache, chunk_tokens=8)
+    beams = partial(ask, cached, reply=5, num_beams=3, tolerance=1e-4)
+    chat = beams(QUESTIONS[0])
+    assert chat.hit == 0
+    assert beams(chat.tokens[:-1] + [5] * 3, num_return_sequences=2).hit == 72
+    assert beams(QUESTIONS[0], do_sample=True).hit == 72
+    assert beams([*QUESTIONS[0], 5], [*QUESTIONS[0], 6]).hit == 72
+    assert ask(cached, QUESTIONS[0], tolerance=1e-4).hit == 72
+    assert list_engine_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("name", ["Llama-3", "Qwen3-VL"])
+def test_beams_of_a_padded_batch_hit(cache, name):
+    cached = make_prefix_cache(build_model(name), cache)
+    assert [ask(cached, *QUESTIONS, reply=4, num_beams=2).hit for _ in range(2)] == [0, 64]
+
+
+def test_beams_that_share_too_little_store_the_right_prefix(cache, monkeypatch):
+    """The chunks then come from the first row of a cache that the search has reordered."""
+    monkeypatch.setattr("pinfold.engines.transformers.costs.SHORT_TOKENS", 0)
+    cached = make_prefix_cache(build_model("Llama-3"), cache)
+    rows = [DOCUMENT + draw_tokens(70, seed) for seed in (1, 2)]
+    assert ask(cached, *rows, reply=6, num_beams=3).hit == 0
+    monkeypatch.undo()
+    assert ask(cached, rows[0]).hit == 64
+
+
+@pytest.mark.parametrize("source", ["argument", "config", "model"])
+def test_arguments_that_name_the_defaults_hit(cache, source, caplog):
+    cached = make_prefix_cache(build_model("Llama-3"), cache)
+    options = {"cache_implementation": "dynamic"}
+    if source == "config":
+        options = {"generation_config": import_module("transformers").GenerationConfig(**options)}
+    elif source == "model":
+        cached.model.generation_config.cache_implementation = options.pop("cache_implementation")
+    assert [ask(cached, DOCUMENT, synced_gpus=False, **options).hit for _ in range(2)] == [0, 64]
+    assert list_engine_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("name", ["Llama-3", "Gemma-3-1B"])

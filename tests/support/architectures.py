@@ -4,6 +4,7 @@ from copy import deepcopy
 from importlib import import_module
 from typing import NamedTuple
 
+import pytest
 import torch
 
 
@@ -211,6 +212,12 @@ OTHERS = {
     "Qwen3.5-MoE-text": Architecture("qwen3_5_moe_text", QWEN3_5 | QWEN_MOE),
 }
 ARCHITECTURES = POPULAR | OTHERS
+
+
+def list_architectures(*quick, among=ARCHITECTURES):
+    """Return a test's parameters, of which all but `quick` are marked as slow."""
+    slow = [pytest.param(name, marks=pytest.mark.slow) for name in among if name not in quick]
+    return [*quick, *slow]
 
 
 def build_model(name, **settings):

@@ -149,7 +149,7 @@ class CachedCall:
         """Return the result of `generate`, which has all its arguments except the cache."""
         paddings = self._prompt.paddings[:: self._prompt.samples]
         positions = self._model.make_position_arguments(paddings, self._prompt.width)
-        generate = partial(generate, **positions)
+        generate = partial(generate, **positions, **self._prompt.overrides)
         if self._prompt.is_single:
             return self._generate_and_store(generate)
         if not self._chain:

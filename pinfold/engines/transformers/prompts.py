@@ -23,10 +23,11 @@ HARMLESS: Final = frozenset(
 MODALITY_MASKS: Final = ("token_type_ids", "mm_token_type_ids")
 """Arguments in which a multimodal model's processor marks text with 0."""
 UNSUPPORTED_SETTINGS: Final = ("cache_implementation", "token_healing", "prefill_chunk_size")
+MODES: Final = ("greedy_search", "sample", "beam_search", "beam_sample")
 
 
 class Prompt(NamedTuple):
-    """The sequences that a call generates: one for each sample of each row of its input."""
+    """The sequences that a call generates: one for each sample or beam of each row of its input."""
 
     tokens: list[int]
     """The tokens with which all sequences start, after their padding."""
@@ -38,6 +39,8 @@ class Prompt(NamedTuple):
     """For each sequence, its tokens after the padding."""
     samples: int
     """The number of sequences for each row of the input."""
+    overrides: dict[str, Any]
+    """The arguments that `generate` needs to continue from the adapter's cache."""
 
     @property
     def is_single(self) -> bool:
@@ -53,14 +56,18 @@ class Prompt(NamedTuple):
 def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str, Any]) -> Prompt:
     """Return a call's prompt. Raises `Uncacheable` unless its tokens alone determine its KV."""
     config, model_kwargs = model._prepare_generation_config(generation_config, **options)
+    overrides: dict[str, Any] = {}
+    if config.cache_implementation == "dynamic":  # the default, but refused beside a cache object
+        config.cache_implementation = None
+        overrides["cache_implementation"] = None
     unknown = [name for name, value in model_kwargs.items() if not _is_harmless(model, name, value)]
     unknown += [name for name in UNSUPPORTED_SETTINGS if getattr(config, name)]
     if unknown:
         raise Uncacheable(f"{', '.join(unknown)} is not supported")
     if not config.use_cache:
         raise Uncacheable("use_cache is off")
-    if config.get_generation_mode().value not in ("greedy_search", "sample"):
-        raise Uncacheable("only greedy search and sampling are supported")
+    if config.get_generation_mode().value not in MODES:
+        raise Uncacheable("only greedy search, sampling and beam search are supported")
     if not isinstance(ids, torch.Tensor) or ids.ndim != 2 or not ids.numel():
         raise Uncacheable("the prompt is not a matrix of token IDs")
     mask = options.get("attention_mask")
@@ -73,19 +80,22 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
     if any(paddings) and getattr(text_config, "attn_temperature_tuning", False):
         raise Uncacheable("with attn_temperature_tuning, KV depends on the padding")
     rows = [row[padding:] for row, padding in zip(ids.tolist(), paddings, strict=True)]
-    samples = range(config.num_return_sequences)
+    samples = range(max(config.num_beams, config.num_return_sequences))
     return Prompt(
         tokens=_find_shared_prefix(rows),
         paddings=[padding for padding in paddings for _ in samples],
         width=ids.shape[1],
         rows=[row for row in rows for _ in samples],
         samples=len(samples),
+        overrides=overrides,
     )
 
 
 def _is_harmless(model: Any, name: str, value: Any) -> bool:
     if value is None or name in HARMLESS:
         return True
+    if name == "synced_gpus":
+        return value is False
     # In a text model such as GPT-2, the token type 0 has an embedding.
     is_modality = name in MODALITY_MASKS and model.config.model_type in MULTIMODAL_TYPES
     return is_modality and not value.any()
