@@ -38,6 +38,7 @@ from pinfold.engines.transformers.live_model import LiveModel
 from pinfold.engines.transformers.models import Uncacheable
 from pinfold.engines.transformers.prompts import HARMLESS as HARMLESS
 from pinfold.engines.transformers.prompts import read_prompt
+from pinfold.engines.transformers.streams import delay_end_of_stream
 from pinfold.engines.transformers.transfers import Transfers
 from pinfold.engines.versions import require_attributes
 
@@ -143,7 +144,7 @@ class PrefixCache:
         """Generate with the cache, with the same arguments and result as `model.generate`.
 
         A call that cannot be cached correctly runs uncached, and each reason is logged once. Cache
-        failures count as misses.
+        failures count as misses. A `streamer` ends once the call has stored, or after 2 s at most.
         """
         self.cached_tokens = 0
         positional = {"inputs": inputs, "generation_config": generation_config}
@@ -156,7 +157,8 @@ class PrefixCache:
             return self._generate_uncached(**arguments)
         self.cached_tokens = call.load()
         arguments.pop("past_key_values", None)
-        output = call.generate(partial(self._generate_uncached, **arguments))
+        with delay_end_of_stream(arguments.get("streamer")) as streaming:
+            output = call.generate(partial(self._generate_uncached, **arguments | streaming))
         if call.has_model_changed:
             self._warn_once("not storing: the model changed during generate(); use a lock")
         return output
