@@ -74,7 +74,7 @@ class _Opened(NamedTuple):
     """Those that the cache has opened, by device and inode. A cache in memory has none."""
 
     def has_lost(self, folder: Path) -> bool:
-        """Return whether the folder was deleted or emptied, so that the cache cannot write to it."""
+        """Return whether the folder was deleted or emptied, so that nothing more is saved."""
         return bool(self.subfolders) and self.subfolders.isdisjoint(_identify_subfolders(folder))
 
 

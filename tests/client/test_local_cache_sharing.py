@@ -181,9 +181,9 @@ def test_cell_that_runs_again_replaces_an_emptied_folder(tmp_path, closes):
 def test_emptied_folder_that_another_process_took_is_busy(tmp_path):
     with open_cache(tmp_path):
         delete_contents(tmp_path)
-        with open_in_other_process(tmp_path), open_cache(tmp_path) as second:
-            with pytest.raises(StoreBusy, match="would leave its files"):
-                second.purge("default")
+        refusal = pytest.raises(StoreBusy, match="would leave its files")
+        with open_in_other_process(tmp_path), open_cache(tmp_path) as second, refusal:
+            second.purge("default")
 
 
 @pytest.mark.parametrize("name", ["directory", "ssd"])

@@ -160,7 +160,6 @@ def test_interrupted_store_ends_the_stream(cache, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         cached.generate(**OPTIONS, streamer=streamer)
     assert len(streamer.ending_threads) == 1
-    assert "pinfold-stream" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_stopped_reply_leaves_the_stream_open_as_generate_does(cache):

@@ -77,7 +77,7 @@ class _DelayedStreamer:
         self._has_ended = True
         try:
             self._streamer.end()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001  the caller's thread raises it
             self._error = error
 
 
