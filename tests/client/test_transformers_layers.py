@@ -112,7 +112,7 @@ def test_bfloat16_hit_in_inference_mode_is_close(cache, name):
 
 
 @pytest.mark.parametrize("name", ["Qwen3-VL", "Qwen3.5"])
-def test_image_runs_uncached_and_leaves_no_offset(cache, name):
+def test_image_shares_nothing_with_text_and_leaves_no_offset(cache, name):
     cached = wrap_model(name, cache)
     ask(cached, FIRST)
     prompt = [*FIRST, 292, *[IMAGE_TOKEN] * 16, 293, 6]

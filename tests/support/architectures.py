@@ -56,8 +56,22 @@ VISION = {
     "intermediate_size": 32,
     "num_hidden_layers": 1,
     "num_attention_heads": 2,
+    "image_size": 32,
+    "patch_size": 4,
 }
-LLAVA = {"vision_config": VISION, "image_token_index": IMAGE_TOKEN}
+LLAVA = {"vision_config": VISION | {"num_hidden_layers": 2}, "image_token_index": IMAGE_TOKEN}
+PIXTRAL = LLAVA | {"vision_config": VISION | {"image_size": 128, "head_dim": 16}}
+GEMMA3_VISION = {
+    "vision_config": VISION,
+    "mm_tokens_per_image": 64,
+    "image_token_index": IMAGE_TOKEN,
+}
+IDEFICS = {
+    "vision_config": VISION,
+    "scale_factor": 2,
+    "image_token_id": IMAGE_TOKEN,
+    "pad_token_id": 0,
+}
 QWEN_VISION = {
     "vision_config": {
         "depth": 1,
@@ -105,7 +119,25 @@ GEMMA3_ROPE = {
 GEMMA4 = SLIDING | SHARED_KV | {"global_head_dim": 32}
 GEMMA4_UNIFIED = SLIDING | {"global_head_dim": 32}
 LFM3 = SLIDING | {"layer_types": ["conv", "sliding_attention", "conv", "full_attention"]}
-GEMMA4_VISION = {"vision_config": VISION | {"num_key_value_heads": 2}}
+GEMMA4_TOKENS = {"image_token_id": IMAGE_TOKEN, "video_token_id": 291, "audio_token_id": 294}
+GEMMA4_VISION = GEMMA4_TOKENS | {
+    "vision_config": VISION
+    | {
+        "num_key_value_heads": 2,
+        "head_dim": 16,
+        "pooling_kernel_size": 2,
+        "position_embedding_size": 64,
+    }
+}
+GEMMA4_PATCHES = GEMMA4_TOKENS | {
+    "vision_config": {
+        "patch_size": 2,
+        "pooling_kernel_size": 2,
+        "mm_embed_dim": 32,
+        "output_proj_dims": 32,
+        "mm_posemb_size": 64,
+    }
+}
 
 POPULAR = {
     "Llama-3": Architecture(
@@ -125,17 +157,15 @@ POPULAR = {
         "gpt_oss", SLIDING | {"num_local_experts": 4, "num_experts_per_tok": 2}
     ),
     "Gemma-3-1B": Architecture("gemma3_text", SLIDING),
-    "Gemma-3-4B": Architecture(
-        "gemma3", SLIDING | GEMMA3_ROPE, {"vision_config": VISION, "mm_tokens_per_image": 4}
-    ),
+    "Gemma-3-4B": Architecture("gemma3", SLIDING | GEMMA3_ROPE, GEMMA3_VISION),
     "Gemma-4": Architecture("gemma4", GEMMA4, GEMMA4_VISION),
-    "Gemma-4-12B": Architecture("gemma4_unified", GEMMA4_UNIFIED, {}),
+    "Gemma-4-12B": Architecture("gemma4_unified", GEMMA4_UNIFIED, GEMMA4_PATCHES),
     "Granite-SWA": Architecture("granite_swa", SLIDING),
     "LFM3": Architecture("lfm3", LFM3),
     "Ministral-3": Architecture(
         "mistral3",
         {"model_type": "ministral3"} | make_rope("yarn", llama_4_scaling_beta=0.1, **SCALED),
-        LLAVA,
+        PIXTRAL,
     ),
     "Qwen3-VL": Architecture("qwen3_vl", MROPE, QWEN_VISION),
     "Qwen3.5": Architecture("qwen3_5", QWEN3_5, QWEN_VISION),
@@ -188,6 +218,7 @@ OTHERS = {
             "num_local_experts": 0,
         },
     ),
+    "Idefics3": Architecture("idefics3", {"model_type": "llama"}, IDEFICS),
     "LFM2-MoE": Architecture("lfm2_moe", CONV | MOE | {"num_experts": 4}),
     "LLaVA": Architecture("llava", {"model_type": "llama"}, LLAVA),
     "Llama-4-text": Architecture(
@@ -210,6 +241,7 @@ OTHERS = {
     "Qwen3-VL-MoE": Architecture("qwen3_vl_moe", MROPE | QWEN_MOE, QWEN_VISION),
     "Qwen3.5-text": Architecture("qwen3_5_text", QWEN3_5),
     "Qwen3.5-MoE-text": Architecture("qwen3_5_moe_text", QWEN3_5 | QWEN_MOE),
+    "SmolVLM2": Architecture("smolvlm", {"model_type": "llama"}, IDEFICS),
 }
 ARCHITECTURES = POPULAR | OTHERS
 

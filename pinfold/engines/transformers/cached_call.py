@@ -47,18 +47,25 @@ class CachedCall:
         self._transfers = transfers
         self._chunk_tokens = chunk_tokens
         self._tenant = tenant
+        self._shift = -prompt.images.end % chunk_tokens
+        """The first chunk is this much shorter, so that a chunk ends with the last image."""
         self._model_state = model.identify()
         self._format = self._model_state.format
         self._check_prompt()
         self._chain = self._make_chain(prompt.tokens)
         if self._format.states:
-            del self._chain[prompt.reusable_tokens // chunk_tokens :]
+            del self._chain[self._count_chunks(prompt.reusable_tokens) :]
         self._past = model.make_past()
         self._histories: dict[int, WindowHistory] = {}
         self._loaded_tokens = 0
         self._prefilled_tokens = 0
         self._stored_chunks = 0
         self.has_model_changed = False
+
+    @property
+    def own_arguments(self) -> list[str]:
+        """The arguments of `generate` that this call passes itself, if they are needed."""
+        return ["past_key_values", *self._prompt.images.inputs]
 
     def _check_prompt(self) -> None:
         width = self._prompt.width
@@ -68,14 +75,22 @@ class CachedCall:
         if any(self._prompt.paddings) and (fills_window or self._format.states):
             raise Uncacheable("padded prompts need full attention, or must fit into each window")
 
+    def _count_chunks(self, tokens: int) -> int:
+        return (tokens + self._shift) // self._chunk_tokens
+
+    def _count_tokens(self, chunks: int) -> int:
+        return max(0, chunks * self._chunk_tokens - self._shift)
+
     def _make_chain(self, tokens: list[int]) -> list[Key]:
+        filler = [0] * self._shift
         return chain_keys(
-            tokens[: self._model_state.token_limit],
+            filler + tokens[: self._model_state.token_limit],
             self._model_state.identity,
             Layout(),
             max(1, len(self._format.kv)),
             chunk_tokens=self._chunk_tokens,
             tenant=self._tenant,
+            salt=self._prompt.images.digest,
         )
 
     def _make_state_keys(self, chunks: int) -> list[Key]:
@@ -96,14 +111,14 @@ class CachedCall:
             usable = max(state_ends, default=0)
         kv: list[Tensors] = []
         if self._format.kv and usable:
-            kv, buffers = self._format.allocate_kv(usable, self._chunk_tokens)
+            kv, buffers = self._format.allocate_kv(usable, self._chunk_tokens, self._shift)
             arrived = self._transfers.load(self._chain[:usable], buffers)
             if arrived < usable:
                 usable = arrived if self._is_hit_worth_using(arrived) else 0
                 self._stored_chunks = arrived
         if self._format.states:
             usable = self._load_last_state([end for end in state_ends if end <= usable])
-        tokens = min(usable * self._chunk_tokens, self._prompt.reusable_tokens)
+        tokens = min(self._count_tokens(usable), self._prompt.reusable_tokens)
         if tokens:
             self._format.restore_kv(self._past, kv, tokens)
         self._loaded_tokens = tokens
@@ -111,10 +126,13 @@ class CachedCall:
         return tokens
 
     def _is_hit_worth_using(self, chunks: int) -> bool:
-        hit = chunks * self._chunk_tokens
+        hit = self._count_tokens(chunks)
+        images = self._prompt.images
+        if hit < images.end or not self._is_worth_sharing():
+            return False
         shared = len(self._prompt.tokens)
         config = self._model.text_config
-        return self._is_worth_sharing() and is_prefix_worth_using(config, self._format, hit, shared)
+        return is_prefix_worth_using(config, self._format, hit, shared, images.encoder_cost)
 
     def _is_worth_sharing(self) -> bool:
         """Return whether a batch should compute its shared tokens apart from the others."""
@@ -139,20 +157,18 @@ class CachedCall:
             states = self._format.allocate_states()
             buffers = [[view_as_block(layer)] for layer in states]
             if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
-                self._format.restore_states(self._past, states, end * self._chunk_tokens)
+                self._format.restore_states(self._past, states, self._count_tokens(end))
                 # A lookup counts as a use at once. A read might not before the process exits.
                 self._transfers.find_prefix(self._make_state_keys(end), needs_state=True)
                 return end
         return 0
 
     def generate(self, generate: Callable[..., Any]) -> Any:
-        """Return the result of `generate`, which has all its arguments except the cache."""
-        paddings = self._prompt.paddings[:: self._prompt.samples]
-        positions = self._model.make_position_arguments(paddings, self._prompt.width)
-        generate = partial(generate, **positions, **self._prompt.overrides)
+        """Return the result of `generate`, which has all its arguments except `own_arguments`."""
+        generate = partial(generate, **self._prompt.overrides)
         if self._prompt.is_single:
             return self._generate_and_store(generate)
-        if not self._chain:
+        if not self._chain:  # never with images, because they end a chunk
             return generate()
         if not self._is_worth_sharing():
             return self._generate_and_store(generate)
@@ -163,14 +179,19 @@ class CachedCall:
         self._expand_to_all_sequences()
         if not any(self._prompt.paddings):
             self._prefill_all_but_last_piece()
-        return generate(**{self._model.cache_argument: self._past})
+        return self._continue_prefill(generate)
+
+    def _continue_prefill(self, generate: Callable[..., Any]) -> Any:
+        """Run `generate` on the rest of the prompt. Any prefix has covered all images."""
+        image_inputs = {} if self._prefilled_tokens else self._prompt.images.inputs
+        return generate(**image_inputs, **{self._model.cache_argument: self._past})
 
     def _generate_and_store(self, generate: Callable[..., Any]) -> Any:
         try:
             with self._watch_layers():
                 self._prefill_and_store_states()
                 self._prefill_all_but_last_piece()
-                output = generate(**{self._model.cache_argument: self._past})
+                output = self._continue_prefill(generate)
             # The next prompt of a chat contains the reply. Its last token has no KV yet.
             computed = getattr(output, "sequences", output)[0, :-1].tolist()
             if not self._format.states and computed[: self._prompt.width] == self._prompt.tokens:
@@ -233,8 +254,7 @@ class CachedCall:
         """Compute the shared tokens up to `end`. Only the first pass may exceed a piece."""
         while (start := self._prefilled_tokens) < end:
             stop = min(end, start + PIECE_TOKENS) if start else end
-            self._model.prefill(self._past, [self._prompt.tokens[start:stop]], start)
-            self._prefilled_tokens = stop
+            self._run_pass([self._prompt.tokens], stop)
 
     def _prefill_all_but_last_piece(self) -> None:
         """Continue unpadded sequences after a prefix, because `generate` would take one pass.
@@ -245,13 +265,19 @@ class CachedCall:
         last_tokens = max(1, min(PIECE_TOKENS, MASK_ENTRIES_MAX // width))
         while 0 < (start := self._prefilled_tokens) < width - last_tokens:
             stop = min(start + PIECE_TOKENS, width - 1)
-            self._model.prefill(self._past, [row[start:stop] for row in self._prompt.rows], start)
-            self._prefilled_tokens = stop
+            self._run_pass(self._prompt.rows, stop)
+
+    def _run_pass(self, rows: list[list[int]], stop: int) -> None:
+        prompt = self._prompt
+        start = self._prefilled_tokens
+        pieces = [row[start:stop] for row in rows]
+        self._model.prefill(self._past, pieces, start, prompt.images, prompt.image_positions)
+        self._prefilled_tokens = stop
 
     def _prefill_and_store_states(self) -> None:
         for end in self._choose_state_ends() if self._format.states else ():
             if self._can_store():
-                self._prefill(end * self._chunk_tokens)
+                self._prefill(self._count_tokens(end))
                 self._store(state_end=end)
 
     def _choose_state_ends(self) -> list[int]:
@@ -261,8 +287,10 @@ class CachedCall:
         while interval > max(1, last // 2):  # a short document needs a state before its end too
             interval //= 2
         branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
-        ends = {*range(interval, last, interval), branch, last}
-        return sorted(end for end in ends if end * self._chunk_tokens > self._loaded_tokens)
+        after_images = self._count_chunks(self._prompt.images.end)
+        ends = {*range(interval, last, interval), branch, after_images, last}
+        first = max(after_images, self._count_chunks(self._loaded_tokens) + 1)
+        return sorted(end for end in ends if end >= first)
 
     def _can_store(self) -> bool:
         return self._transfers.can_store and not self.has_model_changed
@@ -283,8 +311,8 @@ class CachedCall:
 
     def _collect_new_chunks(self) -> list[list[Tensors]]:
         """Return the chain's unstored chunks, as far as every layer has computed them."""
-        start = self._stored_chunks * self._chunk_tokens
-        end = len(self._chain) * self._chunk_tokens
+        start = self._count_tokens(self._stored_chunks)
+        end = self._count_tokens(len(self._chain))
         layers = []
         for number in self._format.kv:
             layer = self._past.layers[number]
@@ -299,7 +327,8 @@ class CachedCall:
                 return []
             first_row = [each[:1] for each in pair]
             layers.append(slice_tokens(first_row, start - offset, end - offset))
-        return split_into_chunks(layers, self._chunk_tokens)
+        shift = 0 if start else self._shift
+        return split_into_chunks(layers, self._chunk_tokens, shift)
 
 
 def _make_state_key(chunk: Key, layer: int) -> Key:

@@ -25,6 +25,7 @@ from pinfold.engines.transformers.attributes import (
     find_edited_attributes,
     read_default_attributes,
 )
+from pinfold.engines.transformers.images import NO_IMAGES, Images
 from pinfold.engines.transformers.layers import CacheFormat, check_version_supports_layers
 from pinfold.engines.transformers.models import (
     Uncacheable,
@@ -59,8 +60,8 @@ class LiveModel:
         bases = [
             each for each in model.modules() if isinstance(each, _transformers.PreTrainedModel)
         ]
-        self._base = bases[0] if bases else model
-        self._arguments = inspect.signature(self._base.forward).parameters
+        self.base = bases[0] if bases else model
+        self._arguments = inspect.signature(self.base.forward).parameters
         self._defaults: tuple[object, Attributes] = (None, {})
         self.cache_argument = "cache" if "cache" in self._arguments else "past_key_values"
         self.latest_state: ModelState | None = None
@@ -91,7 +92,7 @@ class LiveModel:
     def _make_identity(self, weights: Fingerprint, parts: dict[str, Any]) -> Identity:
         name = Weights(LOCAL, weights.digest)
         if weights.revision:
-            name = Weights(str(self._base.name_or_path) or LOCAL, weights.revision)
+            name = Weights(str(self.base.name_or_path) or LOCAL, weights.revision)
             parts = parts | {"tensors": weights.digest}
         return Identity(name.model, parts, lambda: name, log=self._log)
 
@@ -121,43 +122,49 @@ class LiveModel:
                 for name, each in getattr(model, "peft_config", {}).items()
             },
         }
-        if edited := find_edited_attributes(self._base, self._get_default_attributes(fields)):
+        if edited := find_edited_attributes(self.base, self._get_default_attributes(fields)):
             parts["attributes"] = hash_json_value(edited)
         return hash_json_value([weights.digest, parts, model.device]), weights, parts
 
     def _get_default_attributes(self, fields: dict[str, Any]) -> Attributes:
         known_fields, defaults = self._defaults
         if known_fields != fields:
-            defaults = read_default_attributes(self._base)
+            defaults = read_default_attributes(self.base)
             self._defaults = fields, defaults
         return defaults
 
     def make_past(self) -> Any:
         return _transformers.DynamicCache(config=self._model.config)
 
-    def prefill(self, past: Any, rows: list[list[int]], start: int) -> None:
-        """Compute rows of tokens into a cache that has the `start` tokens before each."""
+    def prefill(
+        self,
+        past: Any,
+        rows: list[list[int]],
+        start: int,
+        images: Images = NO_IMAGES,
+        positions: torch.Tensor | None = None,
+    ) -> None:
+        """Compute rows of tokens into a cache that has the `start` tokens before each.
+
+        `images` and `positions` are those of a whole prompt. The first pass must cover the images.
+        """
         device = self._model.device
         end = start + len(rows[0])
+        if positions is None:
+            positions = torch.arange(start, end, device=device).repeat(len(rows), 1)
+        else:  # by axis, row and token
+            positions = positions[..., start:end].repeat(1, len(rows), 1).to(device)
         optional = {
             "attention_mask": torch.ones((len(rows), end), dtype=torch.long, device=device),
-            "position_ids": torch.arange(start, end, device=device).repeat(len(rows), 1),
+            "position_ids": positions,
             "logits_to_keep": 1,
         }
         if start and self.text_config._attn_implementation == "sdpa":
             del optional["attention_mask"]  # combining it with the causal mask is slow
         arguments = {name: value for name, value in optional.items() if name in self._arguments}
+        if not start:
+            arguments |= images.slice_inputs(end, device)
         arguments[self.cache_argument] = past
         ids = torch.tensor(rows, device=device)
         with torch.no_grad(), CompactMasks() if start else nullcontext():
-            self._base(input_ids=ids, use_cache=True, **arguments)
-
-    def make_position_arguments(self, paddings: list[int], width: int) -> dict[str, Any]:
-        """Return the arguments of `generate` that keep it from reading another call's state.
-
-        After a prefix, Qwen would add the offset that the latest call has left on the model.
-        """
-        if not hasattr(self._base.base_model, "rope_deltas"):
-            return {}
-        positions = torch.arange(width) - torch.tensor(paddings)[:, None]
-        return {"position_ids": positions.clamp(min=0).to(self._model.device)}
+            self.base(input_ids=ids, use_cache=True, **arguments)

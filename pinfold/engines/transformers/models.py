@@ -1,4 +1,4 @@
-"""The transformers models in which a prefix's KV depends on nothing but the prefix's tokens."""
+"""The transformers models in which a prefix's KV depends on nothing but the prefix."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ MODEL_TYPES: Final = frozenset(
 """Causal models. A test compares each one's logits with and without the cache."""
 MULTIMODAL_TYPES: Final = frozenset(
     """
-    gemma3 gemma4 gemma4_unified llava mistral3 qwen2_5_vl qwen3_5 qwen3_5_moe qwen3_vl qwen3_vl_moe
+    gemma3 gemma4 gemma4_unified idefics3 llava mistral3 qwen2_5_vl qwen3_5 qwen3_5_moe qwen3_vl
+    qwen3_vl_moe smolvlm
     """.split()  # noqa: SIM905
 )
-"""Models that pass a text prompt to their own causal model, or to one above. Tested alike."""
+"""Models that pass text and images to their own causal model, or to one above. Tested alike."""
 ADAPTER_TYPES: Final = frozenset(
     """
     ADALORA BOFT FOURIERFT HRA IA3 LN_TUNING LOHA LOKR LORA MISS OFT RANDLORA ROAD VBLORA VERA

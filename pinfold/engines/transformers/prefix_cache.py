@@ -60,7 +60,8 @@ class PrefixCache:
 
     Several threads may call `generate` while the model stays the same, except on MPS. If any
     thread changes the weights or adapters, hold one lock around each change and each call. Models
-    with LongRoPE, and Qwen's models that also get images, change themselves and need that lock too.
+    with LongRoPE change themselves and need that lock too. So do Qwen's multimodal models, from a
+    call that returns its KV cache until the end of the call that continues it.
     A call that notices a change stores nothing more.
 
     For `transformers.pipeline`, assign `model.generate = cached.generate` and pass the model.
@@ -156,7 +157,8 @@ class PrefixCache:
         if call is None:
             return self._generate_uncached(**arguments)
         self.cached_tokens = call.load()
-        arguments.pop("past_key_values", None)
+        for name in call.own_arguments:
+            arguments.pop(name, None)
         with delay_end_of_stream(arguments.get("streamer")) as streaming:
             output = call.generate(partial(self._generate_uncached, **arguments | streaming))
         if call.has_model_changed:
@@ -169,7 +171,7 @@ class PrefixCache:
         """Return None, with a warning, if the call must run uncached."""
         transfers = Transfers(self._cache, self._known, self._warn_cache_failure)
         try:
-            prompt = read_prompt(self.model, ids, generation_config, options)
+            prompt = read_prompt(self._live_model.base, ids, generation_config, options)
             return CachedCall(self._live_model, prompt, transfers, self._chunk_tokens, self._tenant)
         except (Uncacheable, Unidentified) as reason:
             self._warn_once(f"running uncached: {reason}")

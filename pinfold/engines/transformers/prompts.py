@@ -1,11 +1,14 @@
-"""Finds the tokens that alone determine the KV of a call of `generate`."""
+"""Finds the tokens and images that alone determine the KV of a call of `generate`."""
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, Final, NamedTuple
 
 import torch
 
+from pinfold.engines.transformers.images import IMAGE_INPUTS, NO_IMAGES, Images, read_images
+from pinfold.engines.transformers.images import MODALITY_MASKS as MODALITY_MASKS
 from pinfold.engines.transformers.models import MULTIMODAL_TYPES, Uncacheable
 
 HARMLESS: Final = frozenset(
@@ -20,8 +23,6 @@ HARMLESS: Final = frozenset(
     }
 )
 """Arguments of `generate`, besides generation settings, that need no special handling."""
-MODALITY_MASKS: Final = ("token_type_ids", "mm_token_type_ids")
-"""Arguments in which a multimodal model's processor marks text with 0."""
 UNSUPPORTED_SETTINGS: Final = ("cache_implementation", "token_healing", "prefill_chunk_size")
 MODES: Final = ("greedy_search", "sample", "beam_search", "beam_sample")
 
@@ -37,10 +38,14 @@ class Prompt(NamedTuple):
     """The length of each row, with its padding."""
     rows: list[list[int]]
     """For each sequence, its tokens after the padding."""
-    samples: int
-    """The number of sequences for each row of the input."""
+    images: Images
     overrides: dict[str, Any]
     """The arguments that `generate` needs to continue from the adapter's cache."""
+
+    @property
+    def image_positions(self) -> torch.Tensor | None:
+        """The positions that Qwen gives a prompt with images. All others count their tokens."""
+        return self.overrides.get("position_ids") if self.images.end else None
 
     @property
     def is_single(self) -> bool:
@@ -54,13 +59,21 @@ class Prompt(NamedTuple):
 
 
 def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str, Any]) -> Prompt:
-    """Return a call's prompt. Raises `Uncacheable` unless its tokens alone determine its KV."""
+    """Return a call's prompt. Raises `Uncacheable` unless its tokens and images determine its KV.
+
+    `model` is the transformers model itself, without wrappers.
+    """
     config, model_kwargs = model._prepare_generation_config(generation_config, **options)
     overrides: dict[str, Any] = {}
     if config.cache_implementation == "dynamic":  # the default, but refused beside a cache object
         config.cache_implementation = None
         overrides["cache_implementation"] = None
-    unknown = [name for name, value in model_kwargs.items() if not _is_harmless(model, name, value)]
+    image_inputs = _select_image_inputs(model, model_kwargs)
+    unknown = [
+        name
+        for name, value in model_kwargs.items()
+        if name not in image_inputs and not _is_harmless(model, name, value)
+    ]
     unknown += [name for name in UNSUPPORTED_SETTINGS if getattr(config, name)]
     if unknown:
         raise Uncacheable(f"{', '.join(unknown)} is not supported")
@@ -79,6 +92,11 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
     text_config = model.config.get_text_config(decoder=True)
     if any(paddings) and getattr(text_config, "attn_temperature_tuning", False):
         raise Uncacheable("with attn_temperature_tuning, KV depends on the padding")
+    if image_inputs and paddings != [0]:
+        raise Uncacheable("images are not supported in a batch or with padding")
+    images = read_images(model.config, ids, image_inputs) if image_inputs else NO_IMAGES
+    if model.config.model_type in MULTIMODAL_TYPES and hasattr(model.base_model, "rope_deltas"):
+        overrides["position_ids"] = _prepare_qwen_positions(model, ids, mask, image_inputs)
     rows = [row[padding:] for row, padding in zip(ids.tolist(), paddings, strict=True)]
     samples = range(max(config.num_beams, config.num_return_sequences))
     return Prompt(
@@ -86,9 +104,35 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
         paddings=[padding for padding in paddings for _ in samples],
         width=ids.shape[1],
         rows=[row for row in rows for _ in samples],
-        samples=len(samples),
+        images=images,
         overrides=overrides,
     )
+
+
+def _select_image_inputs(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments that describe images, or none if the call has no pixels."""
+    if arguments.get("pixel_values") is None or model.config.model_type not in MULTIMODAL_TYPES:
+        return {}
+    # A hit would hide another family's input from `generate`, which refuses it.
+    accepted = inspect.signature(model.forward).parameters
+    return {
+        name: arguments[name]
+        for name in IMAGE_INPUTS
+        if name in accepted and arguments.get(name) is not None
+    }
+
+
+def _prepare_qwen_positions(
+    model: Any, ids: torch.Tensor, mask: torch.Tensor, image_inputs: dict[str, Any]
+) -> Any:
+    """Return the positions that `generate` would compute for an empty cache.
+
+    After a prefix, it would add the offset that any thread's latest call has left on the model.
+    This step leaves the call's own offset there, for a caller that continues from its cache.
+    """
+    if image_inputs and "mm_token_type_ids" not in image_inputs:
+        raise Uncacheable("Qwen's images need mm_token_type_ids")
+    return model._prepare_position_ids_for_generation(ids, {"attention_mask": mask, **image_inputs})
 
 
 def _is_harmless(model: Any, name: str, value: Any) -> bool:

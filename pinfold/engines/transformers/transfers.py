@@ -139,10 +139,13 @@ class Transfers:
 
 
 def _split_into_batches(chunks: Sequence[Any], bytes_max: int) -> list[slice]:
-    """Divide chunks of one size into batches of up to `bytes_max` and one run, or of one chunk."""
+    """Divide chunks into batches of up to `bytes_max` and one run, or of one chunk.
+
+    They have one size, except that the first may be smaller.
+    """
     if not chunks:
         return []
-    length = max(1, min(bytes_max // _count_bytes(chunks[0]), RECOMMENDED_RUN))
+    length = max(1, min(bytes_max // _count_bytes(chunks[-1]), RECOMMENDED_RUN))
     return [slice(first, first + length) for first in range(0, len(chunks), length)]
 
 
