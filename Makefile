@@ -51,10 +51,11 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 demo: $(STAMP)
 	$(BIN)/pinfold demo $(DEMO_FLAGS)
 
-## Time the README's transformers example, then Gemma 3, Qwen3.5 and a batch
+## Time the README's transformers example, then Gemma 3, Qwen3.5, a batch, images and beams
 demo-transformers: transformers
 	$(BIN)/python -m benchmarks.transformers_prefix
 	$(BIN)/python -m benchmarks.transformers_models
+	$(BIN)/python -m benchmarks.transformers_calls
 
 ## List the targets
 help:
@@ -210,13 +211,13 @@ torch: $(STAMP)
 	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
 	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
 
-## Also install transformers, PEFT, bitsandbytes and a 270 MB model
+## Also install transformers, PEFT, bitsandbytes, Pillow and two models (790 MB)
 # PEFT depends on torch, so without this check pip could fetch the CUDA build.
 transformers: torch
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
-	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0
+	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0 pillow==13.1.0
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
-	get('HuggingFaceTB/SmolLM2-135M-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors'])"
+	[get(f'HuggingFaceTB/{name}-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors']) for name in ('SmolLM2-135M', 'SmolVLM-256M')]"
 
 ## Test real inference engines in a separate environment (4 GB)
 # TORCH_INDEX: a package index with CPU builds of torch.

@@ -258,9 +258,8 @@ def own_fingerprints_fixture(tmp_path, monkeypatch):
     monkeypatch.setattr(name, lambda: tmp_path / "fingerprints")
 
 
-def read_examples(page):
+def read_examples(page, name="HuggingFaceTB/SmolLM2-135M-Instruct"):
     """Return a page's Python examples, with the path of the downloaded model for its name."""
-    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     weights = import_module("huggingface_hub").try_to_load_from_cache(name, "model.safetensors")
     if not isinstance(weights, str):
         pytest.skip(f"needs {name}: make transformers")
@@ -273,10 +272,27 @@ def read_examples(page):
 @pytest.mark.usefixtures("own_fingerprints")
 def test_guides_questions_and_chat_hit(tmp_path, monkeypatch, capsys):
     lines = iter(["Is it open at noon? " * 8, "And at ten?", ""])
-    program = "".join(read_examples("docs/engines/transformers.md"))
+    questions, chat, _images = read_examples("docs/engines/transformers.md")
     monkeypatch.chdir(tmp_path)
-    exec(program, {"input": lambda _: next(lines)})  # noqa: S102
+    exec(questions + chat, {"input": lambda _: next(lines)})  # noqa: S102
     assert re.findall(r"(\d+) tokens cached", capsys.readouterr().out) == ["0", "128", "128", "192"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("own_fingerprints")
+def test_guides_second_question_about_an_image_hits(tmp_path, monkeypatch, capsys):
+    pytest.importorskip("PIL", reason="needs Pillow: make transformers")
+    *_, program = read_examples(
+        "docs/engines/transformers.md", "HuggingFaceTB/SmolVLM-256M-Instruct"
+    )
+    monkeypatch.chdir(tmp_path)
+    names = {}
+    exec(program, names)  # noqa: S102
+    first, second = re.findall(r"(\d+) tokens cached: (.*)", capsys.readouterr().out)
+    assert (first[0], second[0]) == ("0", "69")
+    assert "red" in first[1].lower()
+    expected = names["model"].generate(**names["inputs"], max_new_tokens=8)
+    assert torch.equal(names["output"], expected)
 
 
 @pytest.mark.usefixtures("own_fingerprints")
