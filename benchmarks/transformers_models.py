@@ -77,13 +77,16 @@ def draw_tokens(count: int) -> torch.Tensor:
     return torch.randint(3, 30_000, (count,))
 
 
-def time_first_token(generator: Any, prompts: list[torch.Tensor]) -> tuple[float, torch.Tensor]:
+def make_inputs(*prompts: torch.Tensor) -> dict[str, Any]:
+    ids = torch.nn.utils.rnn.pad_sequence(list(prompts), batch_first=True, padding_side="left")
+    return {"input_ids": ids, "attention_mask": (ids != 0).long()}
+
+
+def time_first_token(generator: Any, inputs: dict[str, Any]) -> tuple[float, torch.Tensor]:
     """Return the CPU seconds and the logits."""
-    ids = torch.nn.utils.rnn.pad_sequence(prompts, batch_first=True, padding_side="left")
     started_s = time.process_time()
     output = generator.generate(
-        input_ids=ids,
-        attention_mask=(ids != 0).long(),
+        **inputs,
         max_new_tokens=1,
         pad_token_id=0,
         output_logits=True,
@@ -93,9 +96,9 @@ def time_first_token(generator: Any, prompts: list[torch.Tensor]) -> tuple[float
     return time.process_time() - started_s, output.logits[0]
 
 
-def compare_calls(cached: PrefixCache, prompts: list[torch.Tensor]) -> Sample:
-    uncached_s, expected = time_first_token(cached.model, prompts)
-    cached_s, logits = time_first_token(cached, prompts)
+def compare_calls(cached: PrefixCache, inputs: dict[str, Any]) -> Sample:
+    uncached_s, expected = time_first_token(cached.model, inputs)
+    cached_s, logits = time_first_token(cached, inputs)
     error = (logits - expected).abs().max() / expected.abs().max()
     if not error <= LOGIT_ERROR_MAX:
         sys.exit(f"the cache changed the logits by a relative {error:.1e}")
@@ -110,8 +113,8 @@ def measure_questions(name: str, cache: pinfold.LocalCache) -> Iterator[Row]:
     for _ in range(ROUNDS):
         document = draw_tokens(DOCUMENT_TOKENS)
         first, second = [torch.cat([document, draw_tokens(count)]) for count in QUESTION_TOKENS]
-        misses.append(compare_calls(cached, [first]))
-        hits.append(compare_calls(cached, [second]))
+        misses.append(compare_calls(cached, make_inputs(first)))
+        hits.append(compare_calls(cached, make_inputs(second)))
     yield Row(f"{name}: first question, a miss", misses, MISS_RATIO_MAX)
     yield Row(f"{name}: second question", hits, HIT_RATIO_MAX)
 
@@ -119,9 +122,25 @@ def measure_questions(name: str, cache: pinfold.LocalCache) -> Iterator[Row]:
 def measure_batch(cache: pinfold.LocalCache) -> Row:
     cached = PrefixCache(AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32), cache)
     shared = draw_tokens(SHARED_TOKENS)
-    time_first_token(cached, [shared])
+    time_first_token(cached, make_inputs(shared))
     prompts = [torch.cat([shared, draw_tokens(count)]) for count in BATCH_QUESTION_TOKENS]
-    return Row("SmolLM2: batch of four", [compare_calls(cached, prompts)], HIT_RATIO_MAX)
+    sample = compare_calls(cached, make_inputs(*prompts))
+    return Row("SmolLM2: batch of four", [sample], HIT_RATIO_MAX)
+
+
+def report_rows(rows: list[Row]) -> bool:
+    """Print a table, and return whether each row meets its limit."""
+    print("| Call | Tokens loaded | Uncached | Cached | Ratio | Limit |\n|---|--:|--:|--:|--:|--:|")
+    is_too_slow = False
+    for name, samples, ratio_max in rows:
+        uncached_s, cached_s, hit_tokens = map(median, zip(*samples, strict=True))
+        ratio = median(sample.cached_s / sample.uncached_s for sample in samples)
+        is_too_slow |= ratio > ratio_max
+        print(
+            f"| {name} | {hit_tokens:,} | {format_figure(uncached_s)} s "
+            f"| {format_figure(cached_s)} s | {ratio:.2f} | {ratio_max:.2f} |"
+        )
+    return not is_too_slow
 
 
 def main() -> int:
@@ -133,17 +152,7 @@ def main() -> int:
     ):
         rows = [row for name in CONFIGS for row in measure_questions(name, cache)]
         rows.append(measure_batch(cache))
-    print("| Call | Tokens loaded | Uncached | Cached | Ratio | Limit |\n|---|--:|--:|--:|--:|--:|")
-    is_too_slow = False
-    for name, samples, ratio_max in rows:
-        uncached_s, cached_s, hit_tokens = map(median, zip(*samples, strict=True))
-        ratio = median(sample.cached_s / sample.uncached_s for sample in samples)
-        is_too_slow |= ratio > ratio_max
-        print(
-            f"| {name} | {hit_tokens:,} | {format_figure(uncached_s)} s "
-            f"| {format_figure(cached_s)} s | {ratio:.2f} | {ratio_max:.2f} |"
-        )
-    return int(is_too_slow)
+    return int(not report_rows(rows))
 
 
 if __name__ == "__main__":
