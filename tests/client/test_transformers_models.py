@@ -8,7 +8,12 @@ import pytest
 if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
-from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES, MULTIMODAL_TYPES
+from pinfold.engines.transformers.models import (
+    ADAPTER_TYPES,
+    MODEL_TYPES,
+    MULTIMODAL_TYPES,
+    Uncacheable,
+)
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
     cache_fixture,
@@ -20,7 +25,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     single_torch_thread,
     torch,
 )
-from tests.support.architectures import ARCHITECTURES, WINDOW
+from tests.support.architectures import ARCHITECTURES, WINDOW, build_model
 
 FORKED = torch.cat([PROMPT[:, :70], PROMPT[:, :20]], 1)
 """A prompt that has the first chunk of `PROMPT`, but another length and other later tokens."""
@@ -67,6 +72,7 @@ def test_listed_model_gives_equal_logits_after_a_hit(cache, kind, caplog):
     assert [count_hit_tokens(cached, each, use_cache=True) for each in (PROMPT, FORKED)] == [0, 64]
     (parts,) = [each for each in list_engine_warnings(caplog) if "identity parts" in each]
     assert '"attributes"' not in parts, "an unedited model must keep its earlier identity"
+    assert count_hit_tokens(cached, FORKED, use_cache=True, num_beams=3) == 64
     batch = torch.cat([PROMPT[:, :100], torch.nn.functional.pad(FORKED, (10, 0))])
     has_window = any(import_module("transformers").DynamicCache(config=model.config).is_sliding)
     assert count_hit_tokens(cached, batch, use_cache=True) == (0 if has_window else 64)
@@ -172,6 +178,14 @@ def test_renamed_name_of_transformers_is_refused(cache, monkeypatch):
     monkeypatch.delattr(import_module("transformers").GenerationMixin, "_prepare_generation_config")
     with pytest.raises(RuntimeError, match=r"transformers 5.* has no _prepare_generation_config"):
         make_prefix_cache(model, cache)
+
+
+def test_qwen_without_its_step_for_positions_is_uncacheable():
+    prompts = import_module("pinfold.engines.transformers.prompts")
+    model = build_model("Qwen3-VL")
+    model._prepare_position_ids_for_generation = None
+    with pytest.raises(Uncacheable, match="positions in another way"):
+        prompts.read_prompt(model, PROMPT, None, {})
 
 
 def test_renamed_switch_of_peft_is_refused(cache):

@@ -146,14 +146,14 @@ class LiveModel:
     ) -> None:
         """Compute rows of tokens into a cache that has the `start` tokens before each.
 
-        `images` and `positions` are those of a whole prompt. The first pass must cover the images.
+        `images` and `positions` are those of one whole row. The first pass must cover the images.
         """
         device = self._model.device
         end = start + len(rows[0])
         if positions is None:
             positions = torch.arange(start, end, device=device).repeat(len(rows), 1)
-        else:  # by axis, row and token
-            positions = positions[..., start:end].repeat(1, len(rows), 1).to(device)
+        else:
+            positions = positions[..., start:end].to(device)
         optional = {
             "attention_mask": torch.ones((len(rows), end), dtype=torch.long, device=device),
             "position_ids": positions,

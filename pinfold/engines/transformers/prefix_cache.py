@@ -61,8 +61,8 @@ class PrefixCache:
     Several threads may call `generate` while the model stays the same, except on MPS. If any
     thread changes the weights or adapters, hold one lock around each change and each call. Models
     with LongRoPE change themselves and need that lock too. So do Qwen's multimodal models, from a
-    call that returns its KV cache until the end of the call that continues it.
-    A call that notices a change stores nothing more.
+    call that returns its KV cache until the end of the call that continues it. A call that
+    notices a change stores nothing more.
 
     For `transformers.pipeline`, assign `model.generate = cached.generate` and pass the model.
     """

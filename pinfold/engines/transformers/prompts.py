@@ -132,7 +132,10 @@ def _prepare_qwen_positions(
     """
     if image_inputs and "mm_token_type_ids" not in image_inputs:
         raise Uncacheable("Qwen's images need mm_token_type_ids")
-    return model._prepare_position_ids_for_generation(ids, {"attention_mask": mask, **image_inputs})
+    prepare = getattr(model, "_prepare_position_ids_for_generation", None)
+    if prepare is None:
+        raise Uncacheable("this version of transformers computes Qwen's positions in another way")
+    return prepare(ids, {"attention_mask": mask, **image_inputs})
 
 
 def _is_harmless(model: Any, name: str, value: Any) -> bool:
