@@ -132,6 +132,17 @@ def test_inventory_of_an_earlier_term_confirms_nothing():
     assert not world.find_hits(copies)
 
 
+def test_running_comparison_with_an_inventory_of_an_earlier_term_confirms_nothing():
+    """That inventory's omissions prove nothing, so the comparison passes lost copies too."""
+    world = World(housekeeping_items=1)
+    copies = world.fill(4)
+    world.restart_node()
+    world.restart()
+    world.send_inventory(N1, [], term=world.state.meta.term - 1)
+    assert world.state.inventories.comparing[N1].after >= copies["g0"]
+    assert not world.find_hits(copies)
+
+
 @pytest.mark.parametrize("has_confirmed", [True, False])
 def test_stalled_process_serves_at_once_only_if_it_had_confirmed_its_copies(has_confirmed):
     world = World()
