@@ -33,7 +33,6 @@ FIXED_SETTINGS = {
 }
 
 FIXED_CONSTANTS = {
-    "above it, a step only leaves out a write": "directory.policy.eviction.ABSENT_CHILDREN_MAX",
     "bounds valid input, and is part of the formats or the API": """
         ids.COPIES_MAX plain.INT_MAX directory.machine.SHARDS_MAX
         directory.records.capacity.COUNT_MAX directory.handlers.creation.BLOCK_BYTES_MAX

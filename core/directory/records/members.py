@@ -70,15 +70,20 @@ def find_chain_group(state: DirectoryState, chunk: GroupId) -> GroupId:
     """Return the group on which a chunk's children depend, or `chunk` if no run contains it.
 
     That is the shortest readable group, so that a copied head releases the rest of its run. The
-    choice depends only on the records.
+    choice depends only on the records and on `Chains.absent_groups`, so that indexes can use it.
     """
     if chunk not in state.runs_of:
         return chunk
     groups = list_groups_with_chunk(state, chunk)
     if len(groups) == 1:
         return groups[0]
-    ranks = [_rank(state, each, any(map(is_readable, state.copies[each]))) for each in groups]
+    ranks = [_rank(state, each, _is_indexed_as_readable(state, each)) for each in groups]
     return min(ranks)[-1]
+
+
+def _is_indexed_as_readable(state: DirectoryState, group_id: GroupId) -> bool:
+    is_absent = group_id in state.chains.absent_groups
+    return not is_absent and any(map(is_readable, state.copies[group_id]))
 
 
 def _rank(state: DirectoryState, group_id: GroupId, has_data: bool) -> tuple[int, int, GroupId]:

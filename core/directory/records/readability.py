@@ -4,8 +4,8 @@ A node's restart would rewrite all its groups' records twice if each had to show
 group's *sole* copy is therefore absent, whatever its record says, from the end of its node's lease
 until an inventory confirms it. The next change of the group's record stores the absence.
 
-Indexes, and the eviction order, depend on a group's record alone. They use
-`transitions.is_readable`, and all decisions use `is_readable_now`.
+All decisions use `is_readable_now`. Indexes use `transitions.is_readable`, which reads the record
+alone, and learn of these absences from `absent_groups.py`.
 """
 
 from __future__ import annotations

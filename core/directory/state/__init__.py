@@ -19,7 +19,7 @@ Each part has the soft state of one concern, with its cleanup, due times and dry
                   stuck_space   space that a node cannot free
     victims.py    usage         when and how often groups were used
                   ranking       the eviction order
-                  chains        groups behind a gap in their chain
+                  chains        groups behind a gap, or on a node that is away
     moves.py      drains        moves off draining nodes
                   balancer      read load, and replicas of hot groups
                   repairs       promised copies and shared prefixes

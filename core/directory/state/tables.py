@@ -84,7 +84,7 @@ class DirectoryState:
     stuck_space: StuckSpace = part(StuckSpace, "records/stranded", "records/views")
     usage: Usage = part(Usage, "policy/usage", "policy/heads")
     ranking: Ranking = part(Ranking, "policy/ranking")
-    chains: Chains = part(Chains, "records/chains")
+    chains: Chains = part(Chains, "records/chains", "records/absent_groups")
     drains: Drains = part(Drains, "policy/draining")
     balancer: Balancer = part(Balancer, "policy/balancing", "policy/read_rates", "policy/readers")
     repairs: Repairs = part(Repairs, "policy/redundancy", "policy/shared_prefixes")

@@ -168,18 +168,21 @@ class Ranking(Part):
 
 @define
 class Chains(Part):
-    """The groups that follow a missing group in their chain (CHAIN-1)."""
+    """The groups that follow a missing group in their chain (CHAIN-1), or whose node is away."""
 
     unreachable: dict[GroupId, None] = soft(dict, Trait.LARGE)
     unreachable_chunks: int = soft(0)
     chain_checks: dict[GroupId, bool] = soft(dict)
     """Groups whose parent has changed (see `chains.py`). True: evict the group if it is spilled."""
+    absent_groups: dict[GroupId, NodeName] = soft(dict, Trait.LARGE)
+    """The node of each group whose record does not show its absence (see `absent_groups.py`)."""
+    absent_children: dict[NodeName, dict[GroupId, int]] = index(
+        dict, Trait.LARGE_VALUES, Trait.CUSTOM_CHECK
+    )
+    """Per node, how many of those groups have each chunk as their parent."""
 
     def take_next_check(self) -> tuple[GroupId, bool]:
         return self.chain_checks.popitem()
-
-    def put_back_check(self, group: GroupId, evict: bool) -> None:
-        self.chain_checks[group] = evict
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
         return (times.now,) if self.chain_checks else ()

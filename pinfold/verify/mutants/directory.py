@@ -10,6 +10,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, sessions
 from pinfold.core.directory.policy import draining, ranking
 from pinfold.core.directory.records import (
+    absent_groups,
     capacity,
     holds,
     indexes,
@@ -144,6 +145,11 @@ def inject_bug_stranded_copies_hide_priorities(patcher: Patcher) -> None:
         return None if is_hidden else peek(ctx, scope)
 
     patcher.wrap_function(ranking.peek_next_victim, peek_unless_stranded)
+
+
+@declare_mutant("capacity", "EVICT-2", "a child on a node that is down protects its parent")
+def inject_bug_absent_children_protect(patcher: Patcher) -> None:
+    patcher.replace_function(absent_groups.count_absent_children, lambda state, chunk, location: 0)
 
 
 @declare_mutant("move", "DRAIN-1", "a drain evicts its groups while their only target is down")

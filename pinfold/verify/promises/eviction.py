@@ -9,6 +9,7 @@ from pinfold.core import reports
 from pinfold.core.directory.policy.ranking import BY_PRIORITY
 from pinfold.core.directory.records.members import find_chain_group
 from pinfold.core.directory.state import Copy, DirectoryState, Group
+from pinfold.core.directory.state.victims import RANK_KIND, TAIL
 from pinfold.core.events import Tick
 from pinfold.core.ids import (
     AUTHORITATIVE,
@@ -19,7 +20,9 @@ from pinfold.core.ids import (
     REMOTE,
     REPLICA,
     RETIRING,
+    WRITING,
     Cause,
+    GroupId,
     NodeName,
     Reason,
 )
@@ -228,6 +231,55 @@ def check_spilled_child_releases_parent(step: Step) -> None:
         if group.spec.parent and _is_offloaded(state, group)
     )
     require(state.offloaded == offloaded, "EVICT-2", "a spilled child protects its parent")
+
+
+@on_step(Tick)
+def check_only_present_child_protects_parent(step: Step) -> None:
+    """EVICT-2: a parent on a running node is kept for its children, unless their nodes are down."""
+    state = step.after
+    if not state.children or not _are_absences_known(state):
+        return
+    children: dict[GroupId, list[Group]] = {}
+    for group in filter(is_live, state.groups.values()):
+        if group.spec.parent:
+            children.setdefault(find_chain_group(state, group.spec.parent), []).append(group)
+    for key, each in children.items():
+        parent = state.groups.get(key)
+        if not parent or key in state.ranking.unranked or not is_plainly_evictable(state, parent):
+            continue
+        if any(chunk in state.admission.extending for chunk in parent.spec.chunks):
+            continue
+        (copy,) = state.copies[key]
+        is_tail = dict(state.ranking.ranks[key])[copy.node][RANK_KIND] == TAIL
+        if all(_is_only_on_failed_node(state, child) for child in each):
+            require(is_tail, "EVICT-2", "an absent child protects its parent")
+        elif any(child.state is WRITING or is_plainly_evictable(state, child) for child in each):
+            require(not is_tail, "EVICT-2", "a present child does not protect its parent")
+
+
+@on_step(Tick)
+def check_children_depend_on_readable_group(step: Step) -> None:
+    """EVICT-2: of the groups that contain a chunk, its children keep one that can be read."""
+    state = step.after
+    if not state.run_count or not _are_absences_known(state):
+        return
+    for group in state.groups.values():
+        parents = [chunk for chunk in group.spec.chunks if chunk in state.children]
+        if parents and list_readable(state, group.id):
+            for chunk in parents:
+                is_readable = list_readable(state, find_chain_group(state, chunk))
+                require(is_readable, "EVICT-2", "a child depends on an absent group")
+
+
+def _are_absences_known(state: DirectoryState) -> bool:
+    """Return whether the batches that follow each node's failure or return have ended."""
+    have_reported = [get_link(state, name).ready for name, it in state.nodes.items() if it.alive]
+    return all(have_reported) and not state.membership.expiring_nodes and not state.halted
+
+
+def _is_only_on_failed_node(state: DirectoryState, group: Group) -> bool:
+    copy, *others = state.copies[group.id]
+    return not (others or copy.store or state.nodes[copy.node].alive)
 
 
 def _is_offloaded(state: DirectoryState, group: Group) -> bool:
