@@ -93,7 +93,11 @@ class Reference(ModelState):
         """Note that a node with these settings has joined."""
         host = Host(node.group_slots, node.copies_max, node.stores, seen_at=now)
         if previous := self.hosts.get(node.node):
-            host = host._replace(is_draining=previous.is_draining, has_runs=previous.has_runs)
+            host = host._replace(
+                is_draining=previous.is_draining,
+                draining_since=previous.draining_since,
+                has_runs=previous.has_runs,
+            )
         self.hosts[node.node] = host
 
     def note_release(self, node: NodeName, *, has_runs: bool) -> None:
@@ -167,6 +171,8 @@ class Reference(ModelState):
             self.forgetting_ticks += records * FORGET_TICKS_PER_RECORD
         elif node in self.hosts:
             is_retired = request.on and not self.view.is_alive(node)
+            if request.on and not self.is_draining(node):
+                self.update_host(node, draining_since=self.view.now)
             self.update_host(node, is_draining=request.on, is_retired=is_retired)
 
     def _record_limits(self, request: commands.SetLimits, answer: answers.LimitsSet) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from pinfold.core import commands
 from pinfold.core.answers import CopyLine, Described
 from pinfold.core.ids import FREEING, REPLICA, RETIRING, GroupId, HoldKind, Reason
-from pinfold.verify.reference.capacity import find_spare_node, is_under_pressure
+from pinfold.verify.reference.capacity import find_spare_node, fits, is_under_pressure
 from pinfold.verify.reference.state import ModelState
 from pinfold.verify.reference.view import (
     READABLE_ROLES,
@@ -62,22 +62,29 @@ def check_evicted_group_has_no_ref(model: ModelState, old: Described) -> None:
 def check_drain_evicts_as_last_resort(model: ModelState, old: Described, view: View) -> None:
     """DRAIN-1: a drain evicts only its node's groups, and none that another node has space for."""
     require(_may_drain_evict(model, old, view), "DRAIN-1", "a drain evicts a group that fits")
-    check_drain_waits_for_missing_nodes(model, view)
+    check_drain_waits_for_missing_nodes(model, old, view)
 
 
-def check_drain_waits_for_missing_nodes(model: ModelState, view: View) -> None:
-    """DRAIN-1: a drain gives up no group while a node that is not drained may still return."""
+def check_drain_waits_for_missing_nodes(model: ModelState, old: Described, view: View) -> None:
+    """DRAIN-1: a drain gives up no group while a node that could take it may still return."""
+    limit_ms = model.settings.absent_limit_ms
+    sources = [model.hosts[copy.node] for copy in old.copies if model.is_draining(copy.node)]
+    if any(view.now >= source.draining_since + limit_ms for source in sources):
+        return
     for name, host in model.hosts.items():
-        is_missing = name in view.locations and not (view.is_alive(name) or host.is_draining)
-        may_return = view.now < host.seen_at + model.settings.absent_limit_ms
-        require(not (is_missing and may_return), "DRAIN-1", f"a drain does not wait for {name}")
+        if name not in view.locations or view.is_alive(name) or host.is_draining:
+            continue
+        may_return = view.now < host.seen_at + limit_ms
+        is_suitable = fits(model, view.locations[name], old.spec.slots)
+        is_awaited = may_return and is_suitable and not host.has_refused_drain
+        require(not is_awaited, "DRAIN-1", f"a drain does not wait for {name}")
 
 
 def check_unrequested_deferral(model: ModelState, key: GroupId, view: View) -> None:
     """EVICT-1: apart from a command or a purge, only a drain marks a held group for eviction."""
     old = model.view.groups.get(key)
     require(old and _may_drain_evict(model, old, view), "EVICT-1", "a group leaves unasked")
-    check_drain_waits_for_missing_nodes(model, view)
+    check_drain_waits_for_missing_nodes(model, model.view.groups[key], view)
 
 
 def check_eviction_has_cause(model: ModelState, old: Described, view: View) -> None:

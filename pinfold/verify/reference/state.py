@@ -84,6 +84,7 @@ class Host(NamedTuple):
     is_flushing: bool = False
     has_refused_drain: bool = False
     """Whether it has reported no space for a copy during a drain."""
+    draining_since: int = 0
 
 
 class AwaitedCopy(NamedTuple):
