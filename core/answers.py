@@ -428,9 +428,11 @@ class Awaited:
     relay: Peer = added_field(Peer(""))
     """For `"relayed"`, the address of the node that serves reads of the shared store's copy."""
     missing_nodes: tuple[NodeName, ...] = added_field(())
-    """After a timeout, the nodes that must be started or drained to end a purge or a drain."""
+    """After a timeout, the nodes to start, repair or drain, so that a purge or a drain ends."""
     skipped_disks: tuple[NodeName, ...] = added_field(())
     """For `"purged"`, the nodes whose disk was not seen emptied, and may still have the data."""
+    wait_causes: tuple[str, ...] = added_field(())
+    """For a drain, why each of `missing_nodes` takes no group. An older directory gives none."""
 
 
 @define
@@ -537,7 +539,9 @@ class NodeLine:
     missing: bool = added_field(False)
     """True if the node is down without a finished drain. An older directory never sets it."""
     awaited_nodes: tuple[NodeName, ...] = added_field(())
-    """The missing nodes that this node's drain waits for, because the others lack space."""
+    """The nodes that this node's drain waits for, because the others lack space."""
+    wait_causes: tuple[str, ...] = added_field(())
+    """Why each of `awaited_nodes` takes no group. An older directory gives none."""
 
     @property
     def is_retired(self) -> bool:

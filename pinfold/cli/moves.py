@@ -443,7 +443,8 @@ def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeL
 def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> str:
     def format_progress(last: answers.Awaited) -> str:
         if last.missing_nodes:
-            return f"{node} is still draining, and {describe_drain_wait(last.missing_nodes)}"
+            wait = describe_drain_wait(last.missing_nodes, last.wait_causes)
+            return f"{node} is still draining, and {wait}"
         try:
             lines = _fetch_node_lines(conn, node)
         except CallFailed as failed:
@@ -468,14 +469,14 @@ def _wait_while_drain_advances(
     stalled_ms = started_ms + stall_ms
     query = commands.Await(conn.config.client, "", "drained", node=node)
     step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
-    awaited_nodes: tuple[NodeName, ...] = ()
+    last: answers.Awaited | None = None
     while (left_ms := min(deadline_ms, stalled_ms) - monotonic_ms()) > 0:
         query.left_ms = left_ms
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
                 return awaited.outcome
-            awaited_nodes = awaited.missing_nodes
+            last = awaited
             copies = _count_copies_left(conn, node, step_ms)
             if copies < left:
                 left = copies
@@ -485,8 +486,8 @@ def _wait_while_drain_advances(
                 raise
             time.sleep(POLL_MS / 1_000)
     message = f"{node} is still draining: {left} copies are left"
-    if awaited_nodes:
-        message += f". It {describe_drain_wait(awaited_nodes)}"
+    if last is not None and last.missing_nodes:
+        message += f". It {describe_drain_wait(last.missing_nodes, last.wait_causes)}"
     raise make_refusal("NodeNotReady", message)
 
 

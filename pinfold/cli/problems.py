@@ -120,9 +120,15 @@ def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
     return f"waits for {names}: start each, or wipe its disk and run `pinfold drain NODE --forget`"
 
 
-def describe_drain_wait(awaited_nodes: Sequence[str]) -> str:
-    names = abbreviate_names(awaited_nodes)
-    return f"waits for {names} to take its groups: start that, or drain it to have them evicted"
+def describe_drain_wait(awaited_nodes: Sequence[str], causes: Sequence[str]) -> str:
+    """Return what a drain waits for, with the first node's cause and the remedy."""
+    first, *others = awaited_nodes
+    cause = causes[0] if causes else "is down"  # an older directory names no other nodes
+    subject = "each" if others else "it"
+    return (
+        f"waits for {abbreviate_names(awaited_nodes)} to take its groups ({first} {cause}): "
+        f"start or repair {subject}, or drain {subject} to have them evicted"
+    )
 
 
 def describe_problems_of_node(
@@ -207,7 +213,7 @@ def iter_node_problems(line: NodeLine, counters: Iterable[str] | None) -> Iterat
     for operation in line.stuck:
         yield Problem(_Urgency.CONSEQUENCE, node, f"stuck: {operation}")
     if line.awaited_nodes:
-        text = f"its drain {describe_drain_wait(line.awaited_nodes)}"
+        text = f"its drain {describe_drain_wait(line.awaited_nodes, line.wait_causes)}"
         yield Problem(_Urgency.CONSEQUENCE, node, text)
     if line.alive and line.draining and not line.copies:
         text = "drained, but running: stop it, or run `pinfold drain NODE --off`"

@@ -41,7 +41,7 @@ def count_absent_children(state: DirectoryState, chunk: GroupId, location: NodeN
 
 
 def split_tables(state: DirectoryState) -> None:
-    """Split the tables once they are large. Only writes do that otherwise, and an outage has none."""
+    """Split the tables once they are large, which otherwise happens only after writes."""
     state.chains.absent_groups = split_if_large(state.chains.absent_groups)
     tables = state.chains.absent_children
     tables.update({node: split_if_large(counts) for node, counts in tables.items()})

@@ -29,6 +29,12 @@ class Drains(Part):
     """Per promised group on a draining node, how many replacements have found no space."""
     without_target: dict[NodeName, None] = soft(dict)
     """The nodes whose drain has had to wait for another node since the last repair pass."""
+    awaited_nodes: dict[NodeName, tuple[NodeName, ...]] = soft(dict)
+    """Per draining node, the nodes that its drain last waited for."""
+    waiting_since: dict[NodeName, int] = soft(dict)
+    """Per draining node, when that wait began. It lasts until one of those nodes takes a group,
+    so that a symptom that comes and goes does not extend it.
+    """
 
     def resume(self) -> None:
         """Examine each copy again, because a record, hold or node has changed."""
@@ -40,7 +46,21 @@ class Drains(Part):
         self.drain_after.pop(node, None)
         self.drain_refusals.clear()
         self.refused_repairs.clear()
+        self._end_wait(node)
+
+    def wait_for(self, node: NodeName, others: Iterable[NodeName], now: int) -> None:
+        self.without_target[node] = None
+        self.awaited_nodes[node] = tuple(others)
+        self.waiting_since.setdefault(node, now)
+
+    def on_group_transferred(self, source: NodeName, target: NodeName) -> None:
+        if target in self.awaited_nodes.get(source, ()):
+            self._end_wait(source)
+
+    def _end_wait(self, node: NodeName) -> None:
         self.without_target.pop(node, None)
+        self.awaited_nodes.pop(node, None)
+        self.waiting_since.pop(node, None)
 
     def avoid_target(self, group: GroupId, target: NodeName) -> None:
         self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
@@ -58,7 +78,11 @@ class Drains(Part):
     def on_node_forgotten(self, node: NodeName) -> None:
         self.futile_visits.pop(node, None)
         self.drain_after.pop(node, None)
-        self.without_target.pop(node, None)
+        self._end_wait(node)
+        self.awaited_nodes = {
+            source: tuple([name for name in others if name != node])
+            for source, others in self.awaited_nodes.items()
+        }
         self.drain_refusals = {
             group: others
             for group, targets in self.drain_refusals.items()

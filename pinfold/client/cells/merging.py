@@ -105,5 +105,6 @@ def merge_await_responses(responses: Mapping[str, answers.Awaited]) -> answers.A
         answer,
         waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}",
         missing_nodes=tuple(node for each in responses.values() for node in each.missing_nodes),
+        wait_causes=tuple(cause for each in responses.values() for cause in each.wait_causes),
         skipped_disks=tuple(node for each in responses.values() for node in each.skipped_disks),
     )

@@ -8,7 +8,7 @@ from pinfold.core.answers import Answered
 from pinfold.core.directory import Directory, timers
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, sessions
-from pinfold.core.directory.policy import draining, ranking
+from pinfold.core.directory.policy import drain_waits, ranking
 from pinfold.core.directory.records import (
     absent_groups,
     capacity,
@@ -154,7 +154,7 @@ def inject_bug_absent_children_protect(patcher: Patcher) -> None:
 
 @declare_mutant("move", "DRAIN-1", "a drain evicts its groups while their only target is down")
 def inject_bug_drains_ignore_missing_nodes(patcher: Patcher) -> None:
-    patcher.replace_function(draining.list_nodes_that_may_return, lambda ctx: ())
+    patcher.replace_function(drain_waits.list_nodes_that_may_return, lambda ctx: ())
 
 
 @declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")

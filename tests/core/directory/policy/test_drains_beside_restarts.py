@@ -144,7 +144,7 @@ def test_drain_does_not_wait_for_a_full_node():
 
 
 def test_drain_of_a_large_node_waits_only_while_its_transfer_would_fit(monkeypatch):
-    monkeypatch.setattr("pinfold.core.directory.policy.draining.BYTES_PER_MS", 1)
+    monkeypatch.setattr("pinfold.core.directory.policy.drain_waits.BYTES_PER_MS", 1)
     cluster = Cluster(Case({"n1": 24, "n2": 24, "n3": 24}, blocks=2, fill=0, outage_ms=0))
     cluster.stop_last_node()
     cluster.start_drain()

@@ -1,0 +1,123 @@
+"""When a drain waits for another node, instead of evicting.
+
+A node is *hindered* if it is undrained and cannot take a group now, but may later. See "Missing and
+retired nodes" in failure_model.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records import absence, capacity, health, stranded
+from pinfold.core.directory.state import DirectoryState, Group, Node
+from pinfold.core.ids import FREEING, SLOT_BYTES, NodeName
+
+RESERVED_MS: Final = 60_000
+BYTES_PER_MS: Final = 100_000
+COPY_MS: Final = 20
+"""A pessimistic estimate of a drain's duration: a fixed reserve, 100 MB/s, and a time per copy."""
+
+
+def find_hindrances(ctx: StepContext, source: NodeName) -> dict[NodeName, str]:
+    """Return the nodes that are hindered from taking groups from `source`, each with its cause."""
+    state = ctx.state
+    causes = dict.fromkeys(list_nodes_that_may_return(ctx), "is down")
+    cut_off = health.list_nodes_unable_to_reach_source(state, source)
+    for name, node in state.nodes.items():
+        if not node.alive or node.draining:
+            continue
+        link = state.membership.get_link(name)
+        if link.is_stopping:
+            causes[name] = "is stopping"
+        elif not link.ready:
+            causes[name] = "has not reported its copies yet"
+        elif name in cut_off:
+            causes[name] = f"cannot fetch from {source}"
+        elif not capacity.can_accept_copies(ctx, name):
+            symptoms = [each for each in link.symptoms if each.part in health.NODE_WIDE_PARTS]
+            causes[name] = f"is degraded: {symptoms[0].detail}"
+        elif name in state.stuck_space.stranded:
+            causes[name] = "cannot write to its disk"
+    return causes
+
+
+def list_nodes_that_may_return(ctx: StepContext) -> tuple[NodeName, ...]:
+    """Return the missing, undrained nodes that this term has not missed for `absent_limit_ms`."""
+    state = ctx.state
+    names = []
+    for name in absence.list_missing_nodes(ctx):
+        is_draining = name in state.nodes and state.nodes[name].draining
+        since = max(state.membership.get_link(name).seen_at, state.started_at)
+        if not is_draining and ctx.now < since + ctx.config.absent_limit_ms:
+            names.append(name)
+    return tuple(names)
+
+
+def list_nodes_to_await(ctx: StepContext, source: Node, group: Group) -> list[NodeName]:
+    """Return the hindered nodes that could ever take a group, or none once the wait is over."""
+    state = ctx.state
+    since = state.drains.waiting_since.get(source.name, ctx.now)
+    if ctx.now >= since + ctx.config.absent_limit_ms:
+        return []
+    hindered = find_hindrances(ctx, source.name)
+    return [name for name in hindered if could_ever_take(state, name, group)]
+
+
+def could_ever_take(state: DirectoryState, name: NodeName, group: Group) -> bool:
+    """Return False if a node is too small or too old for a group, or keeps refusing it."""
+    node = state.nodes.get(name)
+    if node is None:  # only its mark is left, so its size is unknown
+        return True
+    link = state.membership.get_link(name)
+    # Only an inventory shows whether a node can store runs.
+    is_too_old = bool(group.spec.members) and link.ready and not link.run_slots
+    has_refused = name in state.drains.drain_refusals.get(group.id, ())
+    return capacity.fits_on_empty_node(node, group.spec.slots) and not (is_too_old or has_refused)
+
+
+def has_free_space(ctx: StepContext, name: NodeName, group: Group) -> bool:
+    """Return whether a group fits below a node's low watermark, above which every full node is."""
+    taken, limit = capacity.measure_fill(ctx, name, group.spec.slots)
+    return _is_below_low_watermark(ctx, name, taken + group.spec.slots, limit)
+
+
+def will_have_free_space(ctx: StepContext, name: NodeName, group: Group) -> bool:
+    """Like `has_free_space`, for a hindered node once it has recovered."""
+    state = ctx.state
+    if name not in state.nodes or has_promised_copy(state, name, group):
+        return False
+    if stranded.find_counted(state, name) is None:
+        return has_free_space(ctx, name, group)
+    # Its disk counts again as soon as it accepts writes.
+    limit = state.nodes[name].capacity - capacity.count_reported_unusable_slots(state, name)
+    return _is_below_low_watermark(ctx, name, state.used.get(name, 0) + group.spec.slots, limit)
+
+
+def has_promised_copy(state: DirectoryState, name: NodeName, group: Group) -> bool:
+    """Return whether a node cannot replace one of a group's copies, because it has another."""
+    copies = state.copies[group.id] if group.wanted_copies > 1 else ()
+    return any(copy.node == name and copy.role is not FREEING for copy in copies)
+
+
+def _is_below_low_watermark(ctx: StepContext, name: NodeName, slots: int, limit: int) -> bool:
+    _, low = capacity.watermarks_of(ctx, name)
+    return slots * 1000 <= low * limit
+
+
+def is_short_of_time(ctx: StepContext, node: Node) -> bool:
+    """Return whether a client's wait for the drain may end before all copies can be moved."""
+    state = ctx.state
+    transfer_ms = state.used[node.name] * SLOT_BYTES // BYTES_PER_MS
+    ends_at = ctx.now + RESERVED_MS + transfer_ms + COPY_MS * len(state.copies_at[node.name])
+    waiters = [state.waits.waiters[key] for key in state.waits.waiters_on.get(node.name, ())]
+    return any(0 < waiter.gives_up_at <= ends_at for waiter in waiters)
+
+
+def describe_awaited_nodes(ctx: StepContext, name: NodeName) -> dict[NodeName, str]:
+    """Return the nodes that the drain of a node is waiting for, each with its cause."""
+    drains = ctx.state.drains
+    if name not in drains.without_target or name not in ctx.state.copies_at:
+        return {}
+    causes = find_hindrances(ctx, name)
+    return {each: causes[each] for each in sorted(drains.awaited_nodes[name]) if each in causes}

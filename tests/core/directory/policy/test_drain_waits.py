@@ -1,0 +1,159 @@
+"""A drain of n1 beside the full node n2, and a node n3 that has space but cannot take a group."""
+
+import pytest
+
+from pinfold.core import commands, reports
+from pinfold.core.ids import NodeName, State
+from pinfold.core.reports import Part, Symptom
+from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness
+
+LIMIT_MS = 6_000
+CUT_OFF = {"symptoms": (Symptom(Part.PEER, "node/n1", ""),)}
+FAULTS = {
+    "cannot fetch from n1": CUT_OFF,
+    "is degraded: disk is slow": {"symptoms": (Symptom(Part.DISK, "", "disk is slow"),)},
+    "is degraded: hears nothing": {"symptoms": (Symptom(Part.INBOUND, "", "hears nothing"),)},
+    "cannot write to its disk": {"memory_slots": 1},
+    "is stopping": {"evict": (1, 1)},
+}
+GROUPS = "a", "b", "x", "y"
+
+
+class Cell(DirectoryHarness):
+    def __init__(self, fault, **n3):
+        self.fault = {}
+        super().__init__(N1, N2, capacity=5, absent_limit_ms=LIMIT_MS, high=800, low=800)
+        for name in GROUPS:
+            self.put(name, N1 if name < "x" else N2, blocks=2)
+        self.register(N3, **n3)
+        self.set_fault(fault)
+
+    def set_fault(self, fault):
+        self.fault = fault
+        self.send_heartbeat(N3)
+
+    def send_heartbeat(self, name, **more):
+        if name != N3 or not self.fault:
+            return super().send_heartbeat(name, **more)
+        number = self.state.membership.numbers.get(N3, 0)
+        term = self.state.meta.term
+        return self.step(reports.Heartbeat(N3, self.incarnation_of(N3), term, number, **self.fault))
+
+    def drain(self, for_ms=1_000):
+        self.execute(commands.Drain(N1))
+        self.advance(for_ms)
+
+    def ask(self, **more):
+        return self.send_request(commands.Await(CLIENT, "w", "drained", node=N1, **more))
+
+    def has_evicted(self):
+        return not all(self.is_in_state(name, State.LOCAL, blocks=2) for name in GROUPS[2:]) or any(
+            self.get_group(name, blocks=2).reason for name in GROUPS[:2]
+        )
+
+    def list_targets(self):
+        return sorted(self.state.coming)
+
+
+@pytest.mark.parametrize("cause", FAULTS)
+def test_drain_waits_for_a_hindered_node_and_names_the_cause(cause):
+    cell = Cell(FAULTS[cause])
+    cell.drain(LIMIT_MS - 1_000)
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [])
+    awaited = cell.ask(timeout_ms=0)
+    assert (awaited.missing_nodes, awaited.wait_causes) == ((N3,), (cause,))
+    line, *_ = cell.send_request(commands.Status(CLIENT, "s")).nodes
+    assert (line.awaited_nodes, line.wait_causes) == ((N3,), (cause,))
+    cell.fault = {}
+    cell.register(N3, "repaired")
+    cell.tick()
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [N3])
+
+
+@pytest.mark.parametrize("cause", FAULTS)
+def test_wait_ends_after_the_limit(cause):
+    cell = Cell(FAULTS[cause])
+    cell.drain(LIMIT_MS + 2_000)
+    assert cell.has_evicted()
+    assert cell.ask(timeout_ms=0).missing_nodes == ()
+
+
+def test_node_that_never_sends_an_inventory_is_awaited_until_the_limit():
+    cell = Cell({}, ready=False)
+    cell.drain(LIMIT_MS - 1_000)
+    assert cell.ask(timeout_ms=0).wait_causes == ("has not reported its copies yet",)
+    cell.advance(3_000)
+    assert cell.has_evicted()
+
+
+def test_symptom_that_comes_and_goes_does_not_extend_the_wait():
+    cell = Cell(CUT_OFF)
+    cell.drain(LIMIT_MS - 2_000)
+    cell.set_fault({})
+    cell.advance(1_000)
+    cell.set_fault(CUT_OFF)
+    for copy in list(cell.state.copies_at[N3]):
+        cell.report_copy_failed(copy)
+        cell.report_freed(copy)
+    assert not cell.has_evicted()
+    cell.advance(3_000)
+    assert cell.has_evicted()
+
+
+def test_node_that_has_taken_a_group_is_awaited_again():
+    cell = Cell(CUT_OFF)
+    cell.drain(LIMIT_MS - 2_000)
+    cell.set_fault({})
+    cell.advance(1_000)
+    taken, failed = cell.state.copies_at[N3]
+    cell.report_copy_done(taken)
+    cell.set_fault(CUT_OFF)
+    cell.report_copy_failed(failed)
+    cell.advance(LIMIT_MS - 1_000)
+    assert cell.ask(timeout_ms=0).missing_nodes == (N3,)
+    assert cell.list_targets() == []
+
+
+@pytest.mark.parametrize("cause", FAULTS)
+def test_caller_that_is_short_of_time_ends_the_wait(cause):
+    cell = Cell(FAULTS[cause])
+    cell.drain()
+    cell.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=2_000, left_ms=30_000))
+    cell.tick()
+    assert cell.has_evicted()
+
+
+@pytest.mark.parametrize("n3", [{"capacity": 1}, {"group_slots": 1}])
+@pytest.mark.parametrize("is_only_target", [False, True])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_drain_does_not_wait_for_a_node_that_is_too_small(n3, is_only_target, is_down):
+    cell = Cell(CUT_OFF, **n3)
+    if is_down:
+        cell.expire_node_lease(N3)
+    if is_only_target:
+        cell.execute(commands.Drain(N2))
+    cell.drain()
+    assert cell.has_evicted()
+
+
+@pytest.mark.parametrize("full_nodes", [0, 30])
+def test_drain_does_not_wait_if_another_target_has_space(full_nodes):
+    """Placement samples only a few nodes of a large cell."""
+    cell = Cell(CUT_OFF)
+    for number in range(full_nodes):
+        name = NodeName(f"full{number}")
+        cell.register(name, capacity=3)
+        cell.put(name, name, blocks=2)
+    spare = NodeName("spare")
+    cell.register(spare)
+    cell.put("last placed", N3)
+    cell.drain(500)
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [spare])
+
+
+def test_drain_names_its_only_target_while_it_retries():
+    cell = Cell(CUT_OFF)
+    cell.execute(commands.Drain(N2))
+    cell.drain(500)
+    assert cell.list_targets() == [N3]
+    assert cell.ask(timeout_ms=0).wait_causes == ("cannot fetch from n1",)
