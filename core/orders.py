@@ -212,6 +212,8 @@ class HeartbeatSeen:
     """The result of the latest `Heartbeat.evict`: the request ID, the slots that are being freed,
     and the number of the last order for that, which this message may overtake.
     """
+    evicted_groups: int = added_field(-1)
+    """For a stopping node, the groups that this request has evicted. Older directories give -1."""
 
 
 @define

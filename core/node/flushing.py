@@ -28,6 +28,8 @@ FLUSH_AHEAD_SLOTS = 2**30 // SLOT_BYTES
 EVICTION_WAIT_MS = 5_000
 """How long a flush waits for the directory, which covers a failover."""
 
+UNKNOWN_COUNT = -1
+
 
 def on_shutdown_requested(ctx: StepContext, _event: EndAsked) -> None:
     """Start flushing memory-only copies to disk, hottest first. Duplicate events are ignored.
@@ -132,6 +134,7 @@ def request_eviction(ctx: StepContext, queue: list[CopyId]) -> None:
     if state.eviction_request[0]:
         if state.eviction_deadline <= ctx.now:
             end_eviction_request(state, has_evicted=False)
+            count_flush_evictions(state, UNKNOWN_COUNT)
     elif (
         state.may_request_eviction
         and not state.release_retries
@@ -185,6 +188,21 @@ def end_eviction_request(state: NodeState, *, has_evicted: bool) -> None:
     state.eviction_request = (0, 0)
     state.eviction_deadline = 0
     state.may_request_eviction = has_evicted
+
+
+def count_flush_evictions(state: NodeState, groups: int) -> None:
+    """Add to the groups that were evicted for a shutdown. Write-behind does not count."""
+    if state.flush_queue is None:
+        return
+    if groups < 0:
+        state.may_miss_evictions = True
+    else:
+        state.flush_evictions += groups
+
+
+def is_eviction_count_complete(state: NodeState) -> bool:
+    request, _ = state.eviction_request
+    return not (request or state.may_miss_evictions)
 
 
 def end_stalled_flush(state: NodeState, queue: list[CopyId]) -> None:

@@ -39,7 +39,7 @@ from pinfold.core.reports import Condition, Inventory, Lasting, TierFill
 from pinfold.core.requests import Write
 from pinfold.core.runs import RUNS_IN_MEMORY
 from pinfold.core.sorted_ids import iter_ids_greater_than
-from pinfold.core.state_fields import copy_state, index, soft
+from pinfold.core.state_fields import copy_state, index, soft, statistic
 
 SPEC_CHARS_MAX: Final = 2**20
 """Maximum characters of `Spec` data in one part of an inventory or store listing, to bound the
@@ -551,6 +551,10 @@ class NodeState:
     eviction_deadline: int = soft(0)
     may_request_eviction: bool = soft(True)
     """False once the directory has had nothing to evict for the flush, or has not responded."""
+    flush_evictions: int = statistic(0)
+    """The groups that the directory has reported as evicted for the shutdown flush."""
+    may_miss_evictions: bool = statistic(False)
+    """True if that count may be too low, because a response was missing or had no count."""
     scrub_read_at: int = soft(0)
     scrub_at: int = soft(0)
     scrub_resume: tuple[CopyId, int] = soft((NO_COPY, 0))

@@ -397,14 +397,21 @@ def run_drain_command(
             raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
         if not (off or forget):
             _warn_of_lost_groups(conn, name)
+        result = None
         if stall:
-            outcome = _wait_while_drain_advances(
-                cli, conn, name, accepted.copies, started_ms, stall
-            )
+            result = _wait_while_drain_advances(cli, conn, name, accepted.copies, started_ms, stall)
         elif wait and not off and not forget:
-            outcome = _wait_for_drain(cli, conn, name)
+            result = _wait_for_drain(cli, conn, name)
+    outcome = outcome if result is None else result.outcome
     document = {"node": node, "outcome": outcome, "copies": accepted.copies}
-    cli.print_result(document, lambda: [f"{node} {outcome}, {accepted.copies} copies at the start"])
+    summary = f"{node} {outcome}, {accepted.copies} copies at the start"
+    if result is not None and result.evicted_groups >= 0:
+        document["evicted_groups"] = result.evicted_groups
+        document["is_count_complete"] = result.is_count_complete
+        summary += f", {result.evicted_groups} groups evicted"
+        if not result.is_count_complete:
+            summary += " (incomplete, because the directory has restarted or failed over)"
+    cli.print_result(document, lambda: [summary])
 
 
 def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
@@ -440,7 +447,7 @@ def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeL
 
 
 @_explain_lost_contact("drain")
-def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> str:
+def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> answers.Awaited:
     def format_progress(last: answers.Awaited) -> str:
         if last.missing_nodes:
             wait = describe_drain_wait(last.missing_nodes, last.wait_causes)
@@ -457,13 +464,13 @@ def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> str
         return f"{progress}. It is unreachable: start it, or pass --forget"
 
     query = commands.Await(conn.config.client, "", "drained", node=node)
-    return _wait_with_progress(cli, conn, query, format_progress).outcome
+    return _wait_with_progress(cli, conn, query, format_progress)
 
 
 @_explain_lost_contact("drain")
 def _wait_while_drain_advances(
     cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
-) -> str:
+) -> answers.Awaited:
     """Wait for a drain, until --timeout or until it has made no progress for `stall_ms`."""
     deadline_ms = _compute_wait_deadline_ms(cli, conn)
     stalled_ms = started_ms + stall_ms
@@ -475,7 +482,7 @@ def _wait_while_drain_advances(
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
-                return awaited.outcome
+                return awaited
             last = awaited
             copies = _count_copies_left(conn, node, step_ms)
             if copies < left:

@@ -157,7 +157,11 @@ def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
                 cache.put_cache(key, [bytes(128 << 10)])
             cache.drain("n1")
             wait_until(lambda: cache.await_drained("n1", timeout_ms=500).missing_nodes == ("n3",))
-        cli("drain", "n1", "--wait", "--timeout=60s")
+        assert "to take its groups (main/n3 is down)" in cli("status").out
+        result = cli("drain", "n1", "--wait", "--timeout=60s").out
+        assert re.fullmatch(
+            r"n1 drained, \d+ copies at the start, [1-9]\d* groups evicted\n", result
+        )
         cli("drain", "n1", "--off")
         log = cluster.directory.log_file
         wait_until(lambda: "node serving" in log.read_text())

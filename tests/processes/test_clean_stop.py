@@ -1,5 +1,6 @@
 """A clean stop of a full cache drops its coldest groups to save the ones in use."""
 
+import re
 from hashlib import shake_128
 
 import pytest
@@ -52,6 +53,8 @@ def test_rolling_restart_of_full_nodes_keeps_used_and_held_chunks():
         assert before < 16 * len(OLD), "the cache is not full"
         for node in options.nodes:
             cluster.terminate(node)
+            log = cluster.nodes[node].log_file.read_text()
+            assert re.search(r"groups evicted for the flush.*count=[1-9].*complete=True", log)
             cluster.restart(node)
             cluster.wait_ready([node])
         wait_until(lambda: count_usable(cache, [coldest, *RECENT]) == 33)

@@ -120,6 +120,8 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
         ctx.next_revision()
         _save_node(ctx, changed)
         state.drains.restart(node.name)
+        if changed.draining and not node.draining:
+            state.drains.on_drain_started(node.name)
         ctx.request_tick(ctx.now)
     return DrainAccepted(node.name, len(state.copies_at.get(node.name, {})), ctx.revision)
 

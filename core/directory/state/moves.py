@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Self
 
 from attrs import define
@@ -10,7 +10,7 @@ from attrs import define
 from pinfold.core.directory.state.part import Part, TickTimes
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName
-from pinfold.core.state_fields import soft
+from pinfold.core.state_fields import soft, statistic
 
 
 @define
@@ -34,6 +34,14 @@ class Drains(Part):
     waiting_since: dict[NodeName, int] = soft(dict)
     """Per draining node, when that wait began. It lasts until one of those nodes takes a group,
     so that a symptom that comes and goes does not extend it.
+    """
+    drain_evictions: dict[NodeName, int] = statistic(dict)
+    """Per draining node, the groups that were evicted for its drain in this term."""
+    started_drains: dict[NodeName, None] = statistic(dict)
+    """The draining nodes whose drain began in this term, so that their count is complete."""
+    evicting_for: dict[NodeName, NodeName] = statistic(dict)
+    """Per node or store that a drain has just chosen as a target, the draining node. Evictions for
+    space there count for that drain, until the target has reached its low watermark.
     """
 
     def resume(self) -> None:
@@ -62,6 +70,29 @@ class Drains(Part):
         self.awaited_nodes.pop(node, None)
         self.waiting_since.pop(node, None)
 
+    def on_drain_started(self, node: NodeName) -> None:
+        self._discard_count(node)
+        self.started_drains[node] = None
+
+    def on_target_chosen(self, node: NodeName, target: NodeName) -> None:
+        self.evicting_for[target] = node
+
+    def on_eviction_pass_ended(self, unfinished: Mapping[NodeName, bool]) -> None:
+        """Keep counting only at the targets that will evict another batch at once."""
+        self.evicting_for = {
+            target: node for target, node in self.evicting_for.items() if unfinished.get(target)
+        }
+
+    def count_eviction(self, node: NodeName) -> None:
+        self.drain_evictions[node] = self.drain_evictions.get(node, 0) + 1
+
+    def _discard_count(self, node: NodeName) -> None:
+        self.drain_evictions.pop(node, None)
+        self.started_drains.pop(node, None)
+        self.evicting_for = {
+            target: source for target, source in self.evicting_for.items() if source != node
+        }
+
     def avoid_target(self, group: GroupId, target: NodeName) -> None:
         self.drain_refusals[group] = (*self.drain_refusals.get(group, ()), target)
 
@@ -79,6 +110,7 @@ class Drains(Part):
         self.futile_visits.pop(node, None)
         self.drain_after.pop(node, None)
         self._end_wait(node)
+        self._discard_count(node)
         self.awaited_nodes = {
             source: tuple([name for name in others if name != node])
             for source, others in self.awaited_nodes.items()

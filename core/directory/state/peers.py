@@ -51,6 +51,8 @@ class NodeLink:
     """The node's last `Heartbeat.stalled`."""
     evicted: tuple[int, int, int] = (0, 0, 0)
     """The last `HeartbeatSeen.evicted`."""
+    evicted_groups: int = 0
+    """The number of groups that this request has evicted."""
     keeps_running: bool = False
     """`Heartbeat.keeps_running` of the request that `evicted` answers."""
 

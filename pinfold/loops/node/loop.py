@@ -29,7 +29,11 @@ from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import COMPLETION_HANDLERS, HANDLERS, Node
-from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
+from pinfold.core.node.flushing import (
+    is_eviction_count_complete,
+    is_flush_complete,
+    list_memory_only_copies,
+)
 from pinfold.core.node.state import find_spec
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.host import POLL_MS_MAX, Host
@@ -318,6 +322,11 @@ class NodeLoop:
         unflushed = len(list_memory_only_copies(state))
         if unflushed:
             self.log.warning("groups not flushed to SSD are lost", count=unflushed)
+        self.log.info(
+            "groups evicted for the flush",
+            count=state.flush_evictions,
+            complete=is_eviction_count_complete(state),
+        )
         self.driver.hold(self.machine.end(self.now()))
         self.driver.flush()
         self._save_index()

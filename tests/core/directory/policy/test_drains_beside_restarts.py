@@ -59,11 +59,11 @@ class Cluster(EmbeddedCluster):
         tiers = (TierRoom(Tier.DRAM, self.case.slots[name]),)
         return evolve(super().node_config(name), tiers=tiers)
 
-    def put(self, node):
+    def put(self, node, **more):
         blocks = self.case.blocks
         key = Key("t", "m", "1", Layout(), str(len(self.groups)), blocks)
         spec = commands.Spec(group_id(key), key, (4_096,) * blocks)
-        done = self.call(CLIENT, calls.PutGroup(spec, (0,) * blocks, (), node=node))
+        done = self.call(CLIENT, calls.PutGroup(spec, (0,) * blocks, (), node=node, **more))
         assert isinstance(done, calls.Done), done
         self.groups.append(spec.group)
 
@@ -167,3 +167,60 @@ def test_drain_does_not_wait_to_drop_a_replica_that_was_not_promised():
     cluster.start_drain()
     assert cluster.wait_for_drain(20_000)
     assert cluster.find_hits() == hits
+
+
+def ask_for_result(cluster):
+    assert cluster.wait_for_drain(SPOT_MS)
+    return cluster.call(CLIENT, calls.Ask(commands.Await("", "", "drained", node="n1"))).value
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_drain_counts_the_groups_that_no_longer_hit(seed):
+    cluster = Cluster(draw_case(seed))
+    cluster.advance(2_000)
+    before = cluster.find_hits()
+    cluster.start_drain()
+    result = ask_for_result(cluster)
+    cluster.advance(2_000)
+    lost = before - cluster.find_hits()
+    assert (result.evicted_groups, result.is_count_complete) == (len(lost), True)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_drain_counts_a_targets_evictions_down_to_its_low_watermark(copies):
+    cluster = Cluster(Case({"n1": 24, "n2": 500, "n3": 500}, blocks=1, fill=0.98, outage_ms=0))
+    for _ in range(10):
+        cluster.put("n1", copies=copies)
+    cluster.advance(2_000)
+    before = cluster.find_hits()
+    cluster.start_drain()
+    result = ask_for_result(cluster)
+    cluster.advance(2_000)
+    assert result.evicted_groups == len(before - cluster.find_hits()) > 0
+
+
+def test_count_omits_evictions_for_puts_while_the_drain_waits():
+    cluster = Cluster(Case({"n1": 24, "n2": 24, "n3": 60}, blocks=2, fill=0, outage_ms=0))
+    member = cluster.stop_last_node()
+    saved = {cluster.state.group_of[copy] for copy in cluster.state.copies_at["n1"]}
+    cluster.start_drain()
+    for _ in range(30):
+        cluster.put("n2")
+        cluster.advance(STEP_MS)
+    cluster.resume_last_node(member)
+    assert ask_for_result(cluster).evicted_groups == 0
+    assert saved <= cluster.find_hits()
+
+
+def test_count_is_incomplete_after_a_failover_until_the_next_drain():
+    cluster = Cluster(Case({"n1": 24, "n2": 24}, blocks=2, fill=0.98, outage_ms=0))
+    cluster.start_drain()
+    assert ask_for_result(cluster).evicted_groups > 0
+    cluster.crash_directory()
+    cluster.start_directory()
+    cluster.start_drain()
+    assert not ask_for_result(cluster).is_count_complete
+    cluster.call(CLIENT, calls.Do(commands.Drain("n1", on=False)))
+    cluster.start_drain()
+    result = ask_for_result(cluster)
+    assert (result.evicted_groups, result.is_count_complete) == (0, True)
