@@ -40,7 +40,7 @@ class StepContext:
     touched_chunks: list[GroupId] = field(factory=list, init=False)
     """The members of the runs among them."""
     emptied: list[NodeName] = field(factory=list, init=False)
-    """The names of nodes and stores that lost their last copy in this step, and the IDs of purges
+    """The names of nodes and stores that may have become empty in this step, and the IDs of purges
     that completed. The end of the step responds to the clients that wait for them.
     """
     wakes_all: bool = field(default=False, init=False)

@@ -459,6 +459,8 @@ def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> ans
                 raise
             return f"{node} is still draining"  # a node's key may not use `status`
         progress = f"{node} is still draining: {sum(line.copies for line in lines)} copies are left"
+        if lines and not any(line.copies for line in lines):
+            return f"{node} is still draining: it has yet to report that its files are deleted"
         if all(line.alive for line in lines):
             return progress
         return f"{progress}. It is unreachable: start it, or pass --forget"

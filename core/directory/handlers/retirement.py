@@ -120,6 +120,7 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
         ctx.next_revision()
         _save_node(ctx, changed)
         state.drains.restart(node.name)
+        ctx.wakes_all = True  # a wait for a node's last inventory ends with its drain
         if changed.draining and not node.draining:
             state.drains.on_drain_started(node.name)
         ctx.request_tick(ctx.now)

@@ -48,10 +48,17 @@ def has_inventory(state: DirectoryState, name: NodeName) -> bool:
 
 def is_known_empty(state: DirectoryState, node: Node) -> bool:
     """Return whether a running node has no copy, neither recorded nor unrecorded."""
-    has_unknown_copies = state.membership.get_link(node.name).has_unknown_copies
-    has_copies = has_unknown_copies or bool(state.copies_at.get(node.name))
+    link = state.membership.get_link(node.name)
+    may_have_unknown_copies = link.has_unknown_copies or bool(link.dropped_tenants)
+    has_copies = may_have_unknown_copies or bool(state.copies_at.get(node.name))
     # A drained node gets no copies, so what an earlier term has seen still holds.
     return not has_copies and (node.retired or has_inventory(state, node.name))
+
+
+def may_keep_data_after_drain(state: DirectoryState, name: NodeName) -> bool:
+    """Return whether a node is running and draining, and has yet to be seen empty."""
+    node = state.nodes.get(name)
+    return node is not None and node.alive and node.draining and not is_known_empty(state, node)
 
 
 def runs_without_its_disk(state: DirectoryState, name: NodeName) -> bool:

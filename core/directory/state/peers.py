@@ -36,6 +36,11 @@ class NodeLink:
     """
     has_unknown_copies: bool = False
     """The node's last full inventory had unrecorded copies, which are to be freed."""
+    dropped_tenants: tuple[str, ...] = ()
+    """The tenants that have lost an absent copy on this running node since its last inventory.
+
+    No order frees such a copy, so only the next inventory shows whether the node has its file.
+    """
     symptoms: tuple[Symptom, ...] = ()
     pages: tuple[tuple[CopyId, ...], ...] = ()
     """IDs of unrecorded copies on the node, split into pages. Each page is still to be sent to the
@@ -93,6 +98,7 @@ class Membership(Part):
         self.links[inventory.node] = evolve(
             self.get_link(inventory.node),
             has_unknown_copies=False,
+            dropped_tenants=(),
             erased=inventory.erased,
             run_slots=inventory.run_slots,
             can_relay=inventory.can_relay,
@@ -105,6 +111,12 @@ class Membership(Part):
 
     def on_unknown_copy_found(self, node: NodeName) -> None:
         self.links[node] = evolve(self.get_link(node), has_unknown_copies=True)
+
+    def on_absent_copy_dropped(self, node: NodeName, tenant: str) -> None:
+        link = self.get_link(node)
+        if tenant not in link.dropped_tenants:
+            tenants = tuple(sorted((*link.dropped_tenants, tenant)))
+            self.links[node] = evolve(link, dropped_tenants=tenants)
 
     def on_identify_ordered(
         self, node: NodeName, numbers: tuple[int, int], pages_left: tuple[tuple[CopyId, ...], ...]

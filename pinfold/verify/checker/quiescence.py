@@ -146,7 +146,10 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
         return False
     if not link.registered or not state.membership.links[name].ready:
         return True
-    if state.purger.purge_passes and state.membership.links[name].has_unknown_copies:
+    purged = [state.purges[each].tenant for each in state.purger.purge_passes]
+    if (purged or record.draining) and state.membership.links[name].has_unknown_copies:
+        return True
+    if any(record.draining or it in purged for it in state.membership.links[name].dropped_tenants):
         return True
     if state.membership.links[name].erased < max(state.purger.erasures.values(), default=-1):
         return True

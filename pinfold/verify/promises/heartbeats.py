@@ -245,7 +245,11 @@ def _is_inventory_awaited(step: Step) -> bool:
         name in state.marks and is_awaited(state, name)
     )
     is_waiting = state.nodes[name].draining or any(not each.gone for each in state.purges.values())
-    return is_outdated and is_waiting and name not in state.inventories.comparing
+    purged = [each.tenant for each in state.purges.values() if not each.gone]
+    dropped = state.membership.links[name].dropped_tenants
+    misses_files = any(state.nodes[name].draining or tenant in purged for tenant in dropped)
+    is_needed = (is_outdated and is_waiting) or misses_files
+    return is_needed and name not in state.inventories.comparing
 
 
 def _has_lost_order(step: Step) -> bool:

@@ -18,6 +18,7 @@ from pinfold.verify.promises.records import (
     is_held,
     is_unconfirmed,
     list_differing_fields,
+    may_have_unknown_copies,
 )
 from pinfold.verify.promises.rules import require
 from pinfold.verify.promises.step import Step, on_node_message, on_part, on_protocol
@@ -102,7 +103,7 @@ def check_only_drained_node_retires(step: Step) -> None:
         link = get_link(before, node.name)
         has_inventory = link.ready and node.name not in before.inventories.comparing
         was_finished = before.nodes[node.name].retired
-        is_known = (has_inventory or was_finished) and not link.has_unknown_copies
+        is_known = (has_inventory or was_finished) and not may_have_unknown_copies(link)
         # The facts in a last heartbeat apply first.
         copies_at = step.after.copies_at if step.facts else before.copies_at
         is_drained = node.draining and is_known and node.name not in copies_at
@@ -122,7 +123,7 @@ def check_drain_finishes_only_on_empty_node(step: Step) -> None:
         require(node.draining and name not in state.copies_at, "PURGE-1", "{} has copies", node)
         if not step.before.nodes[name].retired:
             link = get_link(state, name)
-            is_known = link.ready and not link.has_unknown_copies
+            is_known = link.ready and not may_have_unknown_copies(link)
             require(is_known, "PURGE-1", "{} may have data, but is retired", name)
 
 

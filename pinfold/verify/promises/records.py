@@ -204,6 +204,10 @@ def is_stopping(link: NodeLink) -> bool:
     return SpaceGrant(*link.evicted).request != 0 and not link.keeps_running
 
 
+def may_have_unknown_copies(link: NodeLink) -> bool:
+    return link.has_unknown_copies or bool(link.dropped_tenants)
+
+
 def is_in_service(state: DirectoryState, name: NodeName) -> bool:
     """Return whether a node takes new copies, unless it reports a fault."""
     node = state.nodes[name]

@@ -16,14 +16,17 @@ from pinfold.core.ids import (
     NO_COPY,
     RETIRING,
     CopyId,
+    NodeName,
     Reason,
 )
 from pinfold.core.runs import split_routes_by_chunk
 from pinfold.verify.promises.records import (
+    get_link,
     is_live,
     list_differing_fields,
     list_readable,
     list_wrong_fields,
+    may_have_unknown_copies,
 )
 from pinfold.verify.promises.rules import require
 from pinfold.verify.promises.step import Step, on_part, on_query, on_step
@@ -233,12 +236,23 @@ def _list_sources(state: DirectoryState, waiter: Waiter) -> list[Copy]:
 def _find_outcome(state: DirectoryState, waiter: Waiter) -> str:
     """Return how a wait must end in this state, or "" if the state does not decide it."""
     if waiter.want == "drained":
-        return "" if waiter.node in state.copies_at else "drained"
+        is_waiting = waiter.node in state.copies_at or _may_have_files(state, waiter.node)
+        return "" if is_waiting else "drained"
     if waiter.want == "purged":
         purge = state.purges.get(waiter.node)
         return "" if purge and not purge.gone else "purged"
     group = _find_group(state, waiter)
     return _find_group_outcome(state, waiter, group) if group else "gone"
+
+
+def _may_have_files(state: DirectoryState, name: NodeName) -> bool:
+    """Return whether a running, draining node has yet to list its files, and only known ones."""
+    node = state.nodes.get(name)
+    if not (node and node.alive and node.draining):
+        return False
+    link = get_link(state, name)
+    has_listed = node.retired or (link.ready and name not in state.inventories.comparing)
+    return not has_listed or may_have_unknown_copies(link)
 
 
 def _find_group_outcome(state: DirectoryState, waiter: Waiter, group: Group) -> str:

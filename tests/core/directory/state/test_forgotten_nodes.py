@@ -13,14 +13,20 @@ from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, gro
 from tests.support.state_parts import read_all_fields
 
 A, B = map(group_id_of, "AB")
-EMPTIED_ELSEWHERE = {"evictor.pressure", "loader.immediate_loads", "stuck_space.viewed"}
-"""Each tick empties the first two, and the end of a lease closes the node's views."""
+EMPTIED_ELSEWHERE = {
+    "evictor.pressure",  # by each tick
+    "loader.immediate_loads",  # likewise
+    "stuck_space.viewed",  # by the end of a lease
+    "chains.absent_groups",  # with the node's copies, before it can be forgotten
+}
 
 
 def make_entries(path, node, group):
     return {
         "evictor.pressure": {(N1, node): 1},
         "drains.drain_refusals": {group: (node,)},
+        "drains.awaited_nodes": {node: (node,)},
+        "chains.absent_groups": {group: node},
         "balancer.balancing": {(group, node): 1},
         "loader.prefetches": {(True, node): {group: None}},
         "loader.immediate_loads": {group: node},
