@@ -1,14 +1,29 @@
 """Usable prefix hits of a full cache, against an exact LRU and under faults.
 
-The cache has default settings. This takes about four minutes.
+    python -m benchmarks usable_hits
+    python -m benchmarks.usable_hits [--family NAME] [--seeds FIRST..LAST] [--beside VERSION]
+
+The cache has default settings. The first command replays traces, and takes about four minutes.
+
+The second runs seeds that draw a full cell, its traffic and an event, in a few seconds each. It
+counts the chunks that engines recompute. With --beside, it exits with 1 if a seed recomputes over
+10% more than with that release.
+
+memory   nodes without a disk: a crash, restart, new node, drain or restart of the directory
+disks    nodes that return with their SSD, rolling restarts, a failover in an outage, a shared store
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import argparse
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from statistics import geometric_mean
+from typing import NamedTuple
 
-from benchmarks import peers, workloads
+from benchmarks import drawn_cells, last_release, peers, workloads
 from benchmarks.bounds import check_floor
+from benchmarks.drawn_cells import SeedResult
 from benchmarks.engine_cluster import ENGINE, EngineCluster
 from benchmarks.measure import RunSize, SectionResult, Table, log_progress
 from pinfold.core.client.calls import Do
@@ -19,6 +34,7 @@ from pinfold.workloads.plan.cache_model import (
     simulate_ideal_lru,
     simulate_prefix_hit_lengths,
 )
+from tests.compatibility.releases import COMMITS
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
 FAULT_REQUESTS = 600
@@ -37,6 +53,14 @@ LRU_RATIOS = {
     "Zipf": (1.78, 1.54, 1.29, 1.14, 1.03, 1.00),
     "Shifting": (1.20, 1.00, 0.99, 1.00, 1.00, 1.00),
 }
+
+RELEASE_RATIO_MAX = 1.1
+_SEED_PROGRAM = """
+import runpy
+
+path, family, seed = request
+print(json.dumps(runpy.run_path(path)["run_seed"](family, seed)))
+"""
 
 
 def build_cluster(capacity: int, shares: Sequence[int]) -> EngineCluster:
@@ -165,3 +189,89 @@ def run(_size: RunSize) -> SectionResult:
             check(f"{name}, {size:,} blocks, relative to LRU", ratio, usual)
     result.tables.append(table)
     return result
+
+
+class SeedComparison(NamedTuple):
+    """A seed's result, and that of a release if one ran beside it."""
+
+    current: SeedResult
+    released: SeedResult | None
+
+    @property
+    def is_regression(self) -> bool:
+        if self.released is None:
+            return False
+        return self.current.recomputed > RELEASE_RATIO_MAX * self.released.recomputed
+
+    def format_line(self) -> str:
+        result = self.current
+        line = (
+            f"{result.seed:5} {result.event:18} {result.traffic:9} {result.nodes} nodes: "
+            f"{result.recomputed:6} chunks, {compute_lru_ratio(result):.2f} of the LRU's"
+        )
+        if self.released is not None:
+            line += f", {result.recomputed / self.released.recomputed:.2f} of the release's"
+        return line
+
+
+def compute_lru_ratio(result: SeedResult) -> float:
+    return result.recomputed / result.recomputed_by_lru
+
+
+def run_released_seed(family: str, seed: int, version: str) -> SeedResult:
+    """Run this tree's draws on the code of a release."""
+    tree = last_release.find_released_tree(version)
+    request = drawn_cells.__file__, family, seed
+    return SeedResult(*last_release.run_in_tree(tree, _SEED_PROGRAM, request))
+
+
+def compare_seeds(family: str, seeds: Iterable[int], beside: str = "") -> Iterator[SeedComparison]:
+    """Run each seed, and also on the release `beside` unless that is empty."""
+    for seed in seeds:
+        released = run_released_seed(family, seed, beside) if beside else None
+        yield SeedComparison(drawn_cells.run_seed(family, seed), released)
+
+
+def list_regressions(
+    family: str, seeds: Iterable[int], beside: str = last_release.VERSION
+) -> list[SeedComparison]:
+    """Return the seeds that recompute over 10% more than with a release."""
+    return [each for each in compare_seeds(family, seeds, beside) if each.is_regression]
+
+
+def _parse_seeds(text: str) -> range:
+    first, _, last = text.partition("..")
+    seeds = range(int(first), int(last or first) + 1)
+    if not seeds:
+        raise argparse.ArgumentTypeError(f"{text} has no seed: pass the lower one first")
+    return seeds
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        "benchmarks.usable_hits",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--family", choices=drawn_cells.EVENTS, default="memory")
+    parser.add_argument("--seeds", type=_parse_seeds, default="0..23", metavar="FIRST..LAST")
+    parser.add_argument("--beside", choices=COMMITS, metavar="VERSION", help="a release")
+    args = parser.parse_args(arguments)
+    ratios: dict[str, list[float]] = {}
+    regressions = []
+    for comparison in compare_seeds(args.family, args.seeds, args.beside or ""):
+        print(comparison.format_line(), flush=True)
+        result = comparison.current
+        ratios.setdefault(result.event, []).append(compute_lru_ratio(result))
+        if comparison.is_regression:
+            regressions.append(result.seed)
+    print("Relative to the LRU, the geometric mean and the worst seed:")
+    for event, each in ratios.items():
+        print(f"{event:18} {geometric_mean(each):.2f} / {max(each):.2f}")
+    if args.beside:
+        print(f"{len(regressions)} seeds are over 10% worse than {args.beside}: {regressions}")
+    return 1 if regressions else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
