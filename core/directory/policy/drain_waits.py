@@ -55,13 +55,31 @@ def list_nodes_that_may_return(ctx: StepContext) -> tuple[NodeName, ...]:
 
 
 def list_nodes_to_await(ctx: StepContext, source: Node, group: Group) -> list[NodeName]:
-    """Return the hindered nodes that could ever take a group, or none once the wait is over."""
-    state = ctx.state
-    since = state.drains.waiting_since.get(source.name, ctx.now)
-    if ctx.now >= since + ctx.config.absent_limit_ms:
-        return []
+    """Return the hindered nodes that could ever take a group."""
     hindered = find_hindrances(ctx, source.name)
-    return [name for name in hindered if could_ever_take(state, name, group)]
+    return [name for name in hindered if could_ever_take(ctx.state, name, group)]
+
+
+def try_waiting(ctx: StepContext, name: NodeName, awaited: list[NodeName]) -> bool:
+    """Let a node's drain wait for other nodes, and return False if its time for that is up.
+
+    A wait outlasts the moves that fail while a symptom has briefly gone. One that has timed out
+    stays so, or the drain would wait again after each batch of evictions.
+    """
+    drains = ctx.state.drains
+    limit_ms = ctx.config.absent_limit_ms
+    since = drains.waiting_since.get(name, ctx.now)
+    waited_at = drains.waited_at.get(name, ctx.now)
+    has_timed_out = waited_at >= since + limit_ms
+    if not has_timed_out and ctx.now > waited_at + 2 * ctx.config.move_ms:
+        since = ctx.now
+    drains.waiting_since[name] = since
+    drains.waited_at[name] = ctx.now
+    drains.awaited_nodes[name] = tuple(awaited)
+    if ctx.now >= since + limit_ms:
+        return False
+    drains.without_target[name] = None
+    return True
 
 
 def could_ever_take(state: DirectoryState, name: NodeName, group: Group) -> bool:

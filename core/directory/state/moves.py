@@ -32,9 +32,9 @@ class Drains(Part):
     awaited_nodes: dict[NodeName, tuple[NodeName, ...]] = soft(dict)
     """Per draining node, the nodes that its drain last waited for."""
     waiting_since: dict[NodeName, int] = soft(dict)
-    """Per draining node, when that wait began. It lasts until one of those nodes takes a group,
-    so that a symptom that comes and goes does not extend it.
-    """
+    """Per draining node, when that wait began. It ends once one of those nodes takes a group."""
+    waited_at: dict[NodeName, int] = soft(dict)
+    """Per draining node, when its drain last had a reason to wait."""
     drain_evictions: dict[NodeName, int] = statistic(dict)
     """Per draining node, the groups that were evicted for its drain in this term."""
     started_drains: dict[NodeName, None] = statistic(dict)
@@ -56,11 +56,6 @@ class Drains(Part):
         self.refused_repairs.clear()
         self._end_wait(node)
 
-    def wait_for(self, node: NodeName, others: Iterable[NodeName], now: int) -> None:
-        self.without_target[node] = None
-        self.awaited_nodes[node] = tuple(others)
-        self.waiting_since.setdefault(node, now)
-
     def on_group_transferred(self, source: NodeName, target: NodeName) -> None:
         if target in self.awaited_nodes.get(source, ()):
             self._end_wait(source)
@@ -69,6 +64,7 @@ class Drains(Part):
         self.without_target.pop(node, None)
         self.awaited_nodes.pop(node, None)
         self.waiting_since.pop(node, None)
+        self.waited_at.pop(node, None)
 
     def on_drain_started(self, node: NodeName) -> None:
         self._discard_count(node)

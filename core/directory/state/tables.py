@@ -85,7 +85,7 @@ class DirectoryState:
     usage: Usage = part(Usage, "policy/usage", "policy/heads")
     ranking: Ranking = part(Ranking, "policy/ranking")
     chains: Chains = part(Chains, "records/chains", "records/absent_groups")
-    drains: Drains = part(Drains, "policy/draining")
+    drains: Drains = part(Drains, "policy/draining", "policy/drain_waits")
     balancer: Balancer = part(Balancer, "policy/balancing", "policy/read_rates", "policy/readers")
     repairs: Repairs = part(Repairs, "policy/redundancy", "policy/shared_prefixes")
     loader: Loader = part(Loader, "policy/prefetch")

@@ -8,6 +8,7 @@ from pinfold.core.reports import Part, Symptom
 from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness
 
 LIMIT_MS = 6_000
+MOVE_MS = 2_000
 CUT_OFF = {"symptoms": (Symptom(Part.PEER, "node/n1", ""),)}
 FAULTS = {
     "cannot fetch from n1": CUT_OFF,
@@ -22,7 +23,8 @@ GROUPS = "a", "b", "x", "y"
 class Cell(DirectoryHarness):
     def __init__(self, fault, **n3):
         self.fault = {}
-        super().__init__(N1, N2, capacity=5, absent_limit_ms=LIMIT_MS, high=800, low=800)
+        config = {"absent_limit_ms": LIMIT_MS, "move_ms": MOVE_MS, "high": 800, "low": 800}
+        super().__init__(N1, N2, capacity=5, **config)
         for name in GROUPS:
             self.put(name, N1 if name < "x" else N2, blocks=2)
         self.register(N3, **n3)
@@ -112,6 +114,16 @@ def test_node_that_has_taken_a_group_is_awaited_again():
     cell.advance(LIMIT_MS - 1_000)
     assert cell.ask(timeout_ms=0).missing_nodes == (N3,)
     assert cell.list_targets() == []
+
+
+def test_earlier_wait_does_not_shorten_a_later_one():
+    cell = Cell(CUT_OFF)
+    cell.drain()
+    cell.set_fault({})
+    cell.advance(2 * LIMIT_MS)  # the moves time out, and are repeated
+    cell.set_fault(CUT_OFF)
+    cell.advance(LIMIT_MS - 1_000)
+    assert not cell.has_evicted()
 
 
 @pytest.mark.parametrize("cause", FAULTS)
