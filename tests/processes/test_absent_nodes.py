@@ -1,5 +1,6 @@
 """Checks, metrics and purges while a node or its disk is absent."""
 
+import json
 import re
 import shutil
 from pathlib import Path
@@ -167,6 +168,16 @@ def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
         wait_until(lambda: "node serving" in log.read_text())
         changes = re.findall(r"node (draining|empty|serving)", log.read_text())
         assert changes == ["draining", "empty", "serving"]
+
+
+def test_drain_marks_its_count_as_incomplete_after_a_directory_restart(capfd):
+    with make_small_cluster("n1", "n2") as cluster:
+        cli = make_site_cli(capfd, cluster)
+        result = json.loads(cli("drain", "n1", "--wait", "--json").out)
+        assert (result["evicted_groups"], result["is_count_complete"]) == (0, True)
+        cluster.kill("directory")
+        cluster.restart("directory")
+        assert "0 groups evicted (incomplete, " in cli("drain", "n1", "--wait").out
 
 
 def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):
