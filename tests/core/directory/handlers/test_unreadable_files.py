@@ -20,18 +20,23 @@ from tests.support.directory_harness import (
 class Cell(DirectoryHarness):
     """n1 deletes a file only on an order, and lists its files only on request."""
 
-    def __init__(self):
-        super().__init__(N1, N2, absent_limit_ms=20_000)
-        self.files = {self.put("a", N1)}
+    def __init__(self, others=0, **config):
+        super().__init__(N1, N2, absent_limit_ms=20_000, **config)
+        names = "a", *[f"other{number}" for number in range(others)]
+        self.files = {self.put(name, N1) for name in names}
+        self.send_heartbeat(N1, last=True)
+        while self.state.membership.expiring_nodes:
+            self.tick()
         self.register(N1, "b2", ready=False)
         self.can_delete = True
         self.list_files()
         self.inventories = 0
 
     def list_files(self):
-        self.send_inventory(N1, [make_inventory_entry(it, Condition.RESERVED) for it in self.files])
         if self.can_delete:
             self.files -= {order.copy for order in self.sent_orders(orders.Free)}
+        entries = [make_inventory_entry(copy, Condition.RESERVED) for copy in sorted(self.files)]
+        self.send_inventory(N1, entries)
 
     def await_outcome(self, want, name, within_ms=30_000):
         query = commands.Await(CLIENT, "w", want, node=name, timeout_ms=0)
@@ -45,7 +50,7 @@ class Cell(DirectoryHarness):
         return False
 
     def purge(self, tenant):
-        return self.await_outcome("purged", self.execute(commands.Purge(tenant)).purge, 10_000)
+        return self.await_outcome("purged", self.execute(commands.Purge(tenant)).purge, 20_000)
 
 
 DROPS = {
@@ -88,6 +93,27 @@ def test_drain_ends_only_once_the_file_is_deleted(drop):
     assert not cell.files
     cell.send_heartbeat(N1, last=True)
     assert not cell.state.nodes[N1].is_missing
+
+
+def test_inventory_that_lacks_the_file_ends_the_drain():
+    cell = Cell()
+    cell.execute(commands.Drain(N1))
+    cell.send_inventory(N1, [])
+    assert cell.state.nodes[N1].retired
+
+
+@pytest.mark.parametrize("ticks", range(4))
+def test_file_that_is_dropped_during_a_comparison_is_deleted(ticks):
+    cell = Cell(others=3, housekeeping_items=1)
+    while cell.state.inventories.comparing:
+        cell.tick()
+    cell.list_files()
+    for _ in range(ticks):
+        cell.tick()
+    for name in "other2", "a":
+        cell.execute(commands.Evict(group_id_of(name)))
+    assert cell.purge("t")
+    assert not cell.files
 
 
 def test_node_that_stops_before_that_inventory_is_missing():
