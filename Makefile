@@ -90,16 +90,18 @@ test-extended: $(STAMP)
 test-stalled: $(STAMP)
 	$(PYTEST) --numprocesses 12 --stall --slow $(PYTEST_FLAGS)
 
-## Format the code
+## Format the code, and wrap the prose
 format: $(STAMP)
 	$(BIN)/ruff check --select I --fix .
 	$(BIN)/ruff format .
+	$(BIN)/python docs/wrap.py
 
-## Run ruff and import-linter
+## Run ruff and import-linter, and check that the prose is wrapped
 lint: $(STAMP)
 	code=0; \
 	$(BIN)/ruff format --check . || code=1; \
 	$(BIN)/ruff check . || code=1; \
+	$(BIN)/python docs/wrap.py --check || code=1; \
 	$(BIN)/lint-imports --no-cache && exit $$code
 
 ## Run mypy and pyright
