@@ -15,7 +15,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).resolve().parent.parent
-GENERATED_FOLDER = "docs/reference/"
+GENERATED_PATHS = "docs/reference/", "specs/lifecycle.md"
 WIDTH = 100
 PARSER = MarkdownIt("commonmark").enable("table")
 WORD = re.compile(r"(?:!?\[[^\]]*\]\([^)]*\)|`[^`]*`|[^ ])+")
@@ -77,7 +77,7 @@ def list_pages() -> list[str]:
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md"]
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     return [
-        name for name in names if (ROOT / name).exists() and not name.startswith(GENERATED_FOLDER)
+        name for name in names if (ROOT / name).exists() and not name.startswith(GENERATED_PATHS)
     ]
 
 
