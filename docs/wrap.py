@@ -15,7 +15,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).resolve().parent.parent
-GENERATED_PATHS = "docs/reference/", "specs/lifecycle.md"
+GENERATED_PATHS = "docs/reference/", "docs/learn/checks.md", "specs/lifecycle.md"
 WIDTH = 100
 PARSER = MarkdownIt("commonmark").enable("table")
 WORD = re.compile(r"(?:!?\[[^\]]*\]\([^)]*\)|`[^`]*`|[^ ])+")
