@@ -74,8 +74,9 @@ def test_four_host_guide_runs_as_printed(network):
     guide = page.partition("## Setup on several hosts")[2].partition("\n## ")[0]
     commands = re.findall(r"(?m)^\$ (.*(?:\n    .*)*)", guide)
     create_site, run_directory, run_node, export, serve = commands
-    ports = re.findall(r"\d+", re.search(r"Allow TCP ports (.*?) between", guide)[1])
-    files = re.findall(r"`(.*?)`", re.search(r"Copy (.*?) to `/etc/pinfold`", guide)[1])
+    prose = " ".join(guide.split())
+    ports = re.findall(r"\d+", re.search(r"Allow TCP ports (.*?) between", prose)[1])
+    files = re.findall(r"`(.*?)`", re.search(r"Copy (.*?) to `/etc/pinfold`", prose)[1])
     hosts = {name: network.add(name) for name in ("h1", "h2", "h3", "h4")}
     pod = network.add("pod")
     first = hosts["h1"]

@@ -104,7 +104,8 @@ def test_site_commands_of_the_capacity_guide_run(tmp_path):
 
 
 def test_node_holds_what_the_capacity_guide_says():
-    sizes = re.search(r"(\d+) GiB of DRAM and (\d+) GiB of SSD hold ([\d.]+) GiB", CAPACITY_GUIDE)
+    prose = " ".join(CAPACITY_GUIDE.split())
+    sizes = re.search(r"(\d+) GiB of DRAM and (\d+) GiB of SSD hold ([\d.]+) GiB", prose)
     values = {"node.name": "n1", "node.dram": f"{sizes[1]}GiB", "node.ssd": f"{sizes[2]}GiB"}
     node = load(values, {}).settings.node_config(Peer("n1"))
     assert node.capacity * SLOT_BYTES == float(sizes[3]) * 2**30

@@ -98,7 +98,7 @@ def test_lesson_has_one_current_diagram_and_hides_its_repair(lesson, learn_check
     if lesson.name in diagrams.TABLE_PARTS:
         assert diagrams.update_page_diagram(lesson.name, text) == text, "run `make reference`"
     visible = re.sub(r"<details.*</details>", "", text, flags=re.DOTALL)
-    assert lesson.hint in visible
+    assert lesson.hint in " ".join(visible.split())
     assert "```diff" not in visible
     for line in set(lesson.right.splitlines()) - set(lesson.wrong.splitlines()):
         assert line.strip() not in visible
