@@ -569,9 +569,10 @@ class NodeState:
     """Tiers whose device has been lost."""
     shared_reads: dict[CopyId, int] = soft(dict)
     """Per copy, how many of the counted `reads` used shared memory."""
-    recent_reads: dict[CopyId, int] = soft(dict)
+    recent_reads: OrderedDict[CopyId, int] = soft(OrderedDict)
     """The copies with a file that clients read last, about as many as memory holds, oldest first.
-    The value is the number of chunks read since the copy was listed, until it is hot.
+    The value is the number of chunks read since the copy was listed, until it is hot. A plain dict
+    would scan all entries that were removed from its front, at each read.
     """
     split_reads: dict[CopyId, int] = soft(dict)
     """The slots of each promoted copy whose first block was requested, but not yet its last."""
