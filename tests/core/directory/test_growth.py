@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from pinfold.core.answers import Refused
 from pinfold.core.directory import Directory
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.core.directory.records.large_tables import split_large_tables
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer, State
@@ -332,6 +334,21 @@ def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch
         (name, inner) for name, table in tables if type(table) is dict for inner in table.values()
     ]
     assert [name for name, table in tables if type(table) is dict and len(table) > 1_200] == []
+
+
+def test_tables_of_equal_size_resize_at_different_insertions() -> None:
+    state = DirectoryHarness(N1).state
+    tables = [state.groups, state.copies, state.group_of, state.ordered, state.usage.access]
+    resizes = Counter()
+    for key in range(50_000):
+        if key % 500 == 0:
+            split_large_tables(state)
+        for table in tables:
+            size = sys.getsizeof(table)
+            table[key] = key
+            resizes[key] += key > 30_000 and sys.getsizeof(table) != size
+    assert (resizes.total(), max(resizes.values())) == (len(tables), 1)
+    assert all(list(table.items()) == [(key, key) for key in range(50_000)] for table in tables)
 
 
 @pytest.mark.parametrize("limit", ["quota", "node"])
