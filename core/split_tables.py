@@ -10,7 +10,8 @@ from collections.abc import Iterator, MutableMapping
 from itertools import chain
 from typing import Any, Final, TypeVar, cast
 
-SPLIT_SIZE: Final = 20_000
+SPLIT_SIZE: Final = 160_000
+"""Each access to a split table is a Python call, so a table stays plain while a resize is short."""
 PARTS: Final = 251
 T = TypeVar("T", bound=MutableMapping[Any, Any])
 _from_bytes: Final = int.from_bytes

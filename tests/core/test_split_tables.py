@@ -87,10 +87,10 @@ def test_table_agrees_with_a_dict_and_never_grows_the_old_one(kind):
 @pytest.mark.parametrize(
     ("convert", "kind"), [(split_if_large, SplitTable), (link_if_large, LinkedTable)]
 )
-def test_table_is_replaced_once_at_20000_entries(convert, kind):
-    table = dict.fromkeys(range(19_999))
+def test_table_is_replaced_once_at_160000_entries(convert, kind):
+    table = dict.fromkeys(range(159_999))
     assert convert(table) is table
     table[-1] = None
     replaced = convert(table)
-    assert (type(replaced), len(replaced)) == (kind, 20_000)
+    assert (type(replaced), len(replaced)) == (kind, 160_000)
     assert convert(replaced) is replaced
