@@ -264,6 +264,8 @@ def check_lookup_prefetches_files(step: Step) -> None:
 
 def _is_short_hit_in_file(step: Step, route: answers.Route, found: list[answers.Route]) -> bool:
     """Here each chunk has a route of its own, which names its whole group."""
+    if route.group in step.looked_up:
+        return False  # a run's own ID stands for all its chunks
     hits = sum(other.group == route.group for other in found)
     return route.tier >= Tier.SSD and hits < len(step.after.groups[route.group].spec.chunks) / 2
 

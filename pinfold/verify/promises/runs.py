@@ -27,7 +27,8 @@ def widen_step(step: Step) -> Step:
         group = find_existing_group(step.before, wide.spec.group) or wide.spec.group
         wide = evolve(wide, spec=evolve(wide.spec, group=group))
     answer = widen_answer(step.answer, step.event, wide, step.after.groups)
-    return evolve(step, event=wide, answer=answer)
+    looked_up = getattr(step.event, "groups", ())
+    return evolve(step, event=wide, answer=answer, looked_up=looked_up)
 
 
 @on_part(commands.Create)

@@ -58,6 +58,8 @@ class Step:
     cut_off: tuple[str, ...] = ()
     """The nodes that the caller reports as unreachable."""
     host: str = ""
+    looked_up: tuple[GroupId, ...] = ()
+    """The IDs that a lookup named before `widen_step` replaced its chunks with their runs."""
     whole: Step | None = None
     """The step of which this is a part."""
 
