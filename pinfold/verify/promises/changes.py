@@ -335,7 +335,9 @@ def check_adoption_starts_ttl(step: Step) -> None:
     """TTL-1, QUERY-2: an adopted group's TTL starts now, but its adoption is no read."""
     for old, new in step.transitions:
         is_adopted = old is None and any(copy.role is not INCOMING for copy in new.copies)
-        if is_adopted and new.group.spec.ttl_ms:
+        # The same step may also adopt newer content, with another spec.
+        latest = step.after.groups.get(new.group.id, new.group)
+        if is_adopted and new.group.spec.ttl_ms and latest.spec.ttl_ms:
             usage = get_usage(step.after, new.group.id)
             require(
                 usage.used_at_ms == step.now, "TTL-1", "an adopted group's TTL starts in the past"
