@@ -116,7 +116,7 @@ class World(Cluster):
         self.backup: tuple[SimStore, Reference] | None = None
         """An operator's backup of the metadata, and the model at that time."""
         self.restores = 0
-        self._finished_calls: deque[tuple[str, int, Future[Done]]] = deque()
+        self._finished_calls: deque[tuple[SimProcess, int, Future[Done]]] = deque()
 
     def _get_role(self, peer: str) -> str:
         if peer.startswith("client/b"):
@@ -375,18 +375,18 @@ class World(Cluster):
         """Submit a call to a client. `on_reply` receives the result unless the call is canceled."""
         process = self.members[client]
         future: Future[Done] = process.loop.submit(op, timeout_ms)
-        future.add_done_callback(lambda done: self._finished_calls.append((client, number, done)))
+        future.add_done_callback(lambda done: self._finished_calls.append((process, number, done)))
         self._run_process_if_due(process)
         return future
 
     def _deliver_replies(self) -> None:
-        """Pass finished calls to `on_reply`.
+        """Pass finished calls to `on_reply`, unless their client has crashed.
 
         This runs outside the client's loop, so that an exception from a caller's check propagates.
         """
         while self._finished_calls:
-            client, number, future = self._finished_calls.popleft()
-            if future.cancelled():
+            process, number, future = self._finished_calls.popleft()
+            if future.cancelled() or not self.is_alive(process):
                 continue
             error = future.exception()
             if error is not None and not isinstance(error, CallFailed):
@@ -396,7 +396,7 @@ class World(Cluster):
                 if error is None
                 else Failed(error.refusal, error.definite, error.action)
             )
-            self.on_reply(client, number, outcome)
+            self.on_reply(process.address, number, outcome)
 
     def resume(self, process: SimProcess) -> None:
         """Resume a paused process, which then receives all queued messages at once."""
@@ -466,7 +466,6 @@ class World(Cluster):
             self._finish_iteration(process)
         if self.is_alive(process):
             self._deliver_replies()
-        self._finished_calls.clear()  # discard the results that a crashed process had not delivered
         return True
 
     def _run_iteration(self, process: SimProcess) -> None:
