@@ -236,7 +236,7 @@ gpu:
 	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
 
 ### Long runs and benchmarks
-.PHONY: soak month alerts bench
+.PHONY: soak month alerts bench comparison
 
 ## Run a cluster under continuous faults for 20 minutes (docs/chaos.md)
 # SOAK_FLAGS="--minutes 120 --seed 7"
@@ -257,6 +257,10 @@ alerts: $(STAMP)
 # BENCH_FLAGS="--quick" is shorter.
 bench: $(VENV)/.bench
 	$(BIN)/python -m benchmarks $(BENCH_FLAGS)
+
+## Compare with the last release on this version's drawn work; needs `make engines`; resumable
+comparison: $(STAMP)
+	$(BIN)/python -m benchmarks.comparison
 
 $(VENV)/.bench: $(STAMP)
 	$(PIP) --no-build-isolation --editable '.[bench]'

@@ -20,6 +20,17 @@ files 'tests/verify/*seeds.*'
 uses_version
 check_new_seeds() { run_make new-seeds; }
 
+# Drawn cells and vLLM workloads beside the last release. The version selects them.
+part comparison
+files core/ backends/ transport/ pinfold/ '!pinfold/verify/' '!pinfold/workloads/' benchmarks/
+files tests/engines/{helpers,modelless}.py tests/verify/seeds.py specs/compatibility.md
+code_blocks docs/engines/
+uses_version
+check_comparison() {
+  tests/engines/run --quick --version  # only installs the engines
+  run_make comparison
+}
+
 # `make check`, whose tests also read the prose and the Makefile's comments.
 part ci
 files '**'

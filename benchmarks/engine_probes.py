@@ -85,11 +85,20 @@ def _wait_until_ready(process: subprocess.Popen[str]) -> Probe:
     return ask
 
 
+def _prepare_released_tree(release: str, module: str) -> str:
+    """Return the tree of a release, with this checkout's program in it."""
+    tree = find_released_tree(release)
+    for name in (*SHARED_FILES, f"benchmarks/{module}.py"):
+        shutil.copy(ROOT / name, Path(tree, name))
+    return tree
+
+
 @contextmanager
-def start_probe(module: str) -> Iterator[Probe]:
-    """Yield only this checkout's probe. Raises NotInstalledError."""
-    with _start_program(_find_python_with_engines(), str(ROOT), module) as ours:
-        yield _wait_until_ready(ours)
+def start_probe(module: str, release: str = "") -> Iterator[Probe]:
+    """Yield one probe: that of a release, or else this checkout's. Raises NotInstalledError."""
+    tree = _prepare_released_tree(release, module) if release else str(ROOT)
+    with _start_program(_find_python_with_engines(), tree, module) as program:
+        yield _wait_until_ready(program)
 
 
 @contextmanager
@@ -101,9 +110,7 @@ def start_probes(
     A program that needs no engine can name another `python`.
     """
     python = python or _find_python_with_engines()
-    tree = find_released_tree(release)
-    for name in (*SHARED_FILES, f"benchmarks/{module}.py"):
-        shutil.copy(ROOT / name, Path(tree, name))
+    tree = _prepare_released_tree(release, module)
     with (
         _start_program(python, str(ROOT), module, *args) as ours,
         _start_program(python, tree, module, *args) as released,

@@ -232,13 +232,6 @@ def compare_seeds(family: str, seeds: Iterable[int], beside: str = "") -> Iterat
         yield SeedComparison(drawn_cells.run_seed(family, seed), released)
 
 
-def list_regressions(
-    family: str, seeds: Iterable[int], beside: str = last_release.VERSION
-) -> list[SeedComparison]:
-    """Return the seeds that recompute over 10% more than with a release."""
-    return [each for each in compare_seeds(family, seeds, beside) if each.is_regression]
-
-
 def _parse_seeds(text: str) -> range:
     first, _, last = text.partition("..")
     seeds = range(int(first), int(last or first) + 1)

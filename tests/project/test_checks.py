@@ -32,6 +32,7 @@ TOOLS = ("make", "java", "chromium", "etcd", "etcdctl", "promtool", "weed", "kub
 SCRIPTS = (".venv/bin/python", "tests/engines/run", "tests/backends/etcd/fetch_newer")
 ENTRY_FILES = {
     "new-seeds": ["tests/verify/seeds.py"],
+    "comparison": ["benchmarks/comparison.py", "benchmarks/vllm_*.py"],
     "etcd": ["tests/backends/etcd/*.py"],
     "proofs": ["proofs/**/*.py"],
     "tla": ["specs/bind/*.py"],
@@ -136,10 +137,12 @@ def run_release_check(clone: Path, *parts: str) -> list[str]:
     return re.findall(r"^== (\S+) \(at minute \d+\)\n(?!already passed)", run.stdout, re.MULTILINE)
 
 
-def test_release_runs_its_parts_only_after_the_new_seeds_have_passed(clone: Path) -> None:
+def test_release_runs_its_parts_only_after_the_drawn_seeds_have_passed(clone: Path) -> None:
     assert run_script(clone, ".ci/release", failing="new-seeds").returncode == 1
     assert list_make_targets_called(clone) == ["new-seeds"]
-    assert " ".join(run_release_check(clone)) == "new-seeds ci package etcd long-tests worlds soak"
+    assert run_script(clone, ".ci/release", failing="comparison").returncode == 1
+    assert list_make_targets_called(clone) == ["new-seeds", "comparison"]
+    assert " ".join(run_release_check(clone)) == "comparison ci package etcd long-tests worlds soak"
 
 
 def test_guide_says_when_to_run_each_part() -> None:
@@ -152,16 +155,16 @@ def test_guide_says_when_to_run_each_part() -> None:
 def test_edit_undoes_only_the_parts_that_it_touches(clone: Path) -> None:
     every_part = list(read_patterns())
     assert run_release_check(clone, *every_part) == every_part
-    core_parts = "ci long-tests worlds soak stalls swarm {}tla mutants deep-worlds"
+    core_parts = "comparison ci long-tests worlds soak stalls swarm {}tla mutants deep-worlds"
     edits = [
         ("specs/results.md", "prose", "ci"),
         ("README.md", "prose", "ci package"),
         ("README.md", "```\nexample\n```\n", "ci package long-tests engines"),
         ("tests/verify/fixed_seeds.txt", "", "new-seeds ci swarm"),
-        ("pinfold/engines/vllm/worker.py", "", "ci long-tests engines stalls cuda"),
+        ("pinfold/engines/vllm/worker.py", "", "comparison ci long-tests engines stalls cuda"),
         ("core/directory/timers.py", "", core_parts.format("")),
         ("core/directory/records/table.py", "", core_parts.format("proofs ")),
-        ("pyproject.toml", 'version = "1.1"\n', "new-seeds ci package"),
+        ("pyproject.toml", 'version = "1.1"\n', "new-seeds comparison ci package"),
         ("constraints.txt", "", " ".join(every_part)),
     ]
     for file, text, parts in edits:

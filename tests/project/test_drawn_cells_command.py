@@ -22,8 +22,8 @@ def test_only_seeds_over_a_tenth_worse_than_the_release_fail(monkeypatch, capsys
     monkeypatch.setattr(
         usable_hits, "run_released_seed", lambda _, seed, __: make_result(seed, 100)
     )
-    regressions = usable_hits.list_regressions("memory", range(9, 13))
-    assert [each.current.seed for each in regressions] == [11, 12]
+    comparisons = usable_hits.compare_seeds("memory", range(9, 13), "0.9")
+    assert [each.current.seed for each in comparisons if each.is_regression] == [11, 12]
     assert usable_hits.main(["--seeds", "9..10", "--beside", "0.9"]) == 0
     assert usable_hits.main(["--seeds", "9..11", "--beside", "0.9"]) == 1
     assert capsys.readouterr().out.endswith("1 seeds are over 10% worse than 0.9: [11]\n")

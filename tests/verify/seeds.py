@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
@@ -26,7 +26,7 @@ VERDICTS_FOLDER = ROOT / "build/check-release/seeds"
 NEW_SEED_COUNTS = {"calls": 400, "swarm": 200}
 SEEDS_PER_VERSION = 1_000
 UNDIAGNOSED = "undiagnosed"
-FIXED_LINE = re.compile(rf"(\w+) (\d+) (bug|false alarm|{UNDIAGNOSED}): \S.*")
+FIXED_KINDS = ("bug", "false alarm")
 
 
 class Seed(NamedTuple):
@@ -38,32 +38,54 @@ class Seed(NamedTuple):
 
 
 class BadFile(Exception):
-    """A line of `FIXED_SEEDS` is invalid."""
+    """A line of a file of diagnoses is invalid."""
 
 
-def select_new_seeds(version: str) -> list[Seed]:
+def select_seeds(version: str, counts: Mapping[str, int]) -> list[Seed]:
     """Return seeds that depend only on the version, so that no edit of the source draws others."""
     first = int.from_bytes(sha256(version.encode()).digest()[:4]) * SEEDS_PER_VERSION
     return [
         Seed(profile, first + offset)
-        for profile, count in NEW_SEED_COUNTS.items()
+        for profile, count in counts.items()
         for offset in range(count)
     ]
 
 
-def read_fixed_seeds() -> dict[Seed, str]:
-    """Return the kind of each seed's diagnosis."""
-    kinds = {}
-    for number, line in enumerate(FIXED_SEEDS.read_text().splitlines(), 1):
-        if match := FIXED_LINE.fullmatch(line):
+def select_new_seeds(version: str) -> list[Seed]:
+    return select_seeds(version, NEW_SEED_COUNTS)
+
+
+def _describe_diagnoses(kinds: Sequence[str]) -> str:
+    return " or ".join(f"`{kind}: CAUSE`" for kind in kinds)
+
+
+def read_diagnoses(file: Path, kinds: Sequence[str]) -> dict[Seed, str]:
+    """Return the kind of each seed's diagnosis, which is one of `kinds` or `UNDIAGNOSED`."""
+    pattern = re.compile(rf"(\w+) (\d+) ({'|'.join([*kinds, UNDIAGNOSED])}): \S.*")
+    diagnoses = {}
+    for number, line in enumerate(file.read_text().splitlines(), 1):
+        if match := pattern.fullmatch(line):
             profile, seed, kind = match.groups()
-            kinds[Seed(profile, int(seed))] = kind
+            diagnoses[Seed(profile, int(seed))] = kind
         elif line and not line.startswith("#"):
             raise BadFile(
-                f"{FIXED_SEEDS}:{number}: write `PROFILE SEED bug: CAUSE` or "
-                f"`PROFILE SEED false alarm: CAUSE`, not `{line}`"
+                f"{file}:{number}: write the seed's kind and number, and then "
+                f"{_describe_diagnoses(kinds)}, not `{line}`"
             )
-    return kinds
+    return diagnoses
+
+
+def list_missing_diagnoses(file: Path, kinds: Sequence[str]) -> list[str]:
+    return [
+        f"{seed} has failed: replace `{UNDIAGNOSED}: ...` in {file} with "
+        + _describe_diagnoses(kinds)
+        for seed, kind in read_diagnoses(file, kinds).items()
+        if kind == UNDIAGNOSED
+    ]
+
+
+def read_fixed_seeds() -> dict[Seed, str]:
+    return read_diagnoses(FIXED_SEEDS, FIXED_KINDS)
 
 
 def read_verdicts(file: Path) -> dict[Seed, str]:
@@ -92,12 +114,7 @@ def run_seeds(seeds: Iterable[Seed], jobs: int, on_verdict: Callable[[Seed, str]
 
 def check_fixed_seeds(seeds: Sequence[Seed], jobs: int) -> list[str]:
     """Run the given seeds. Return the problems, which include every seed without a diagnosis."""
-    problems = [
-        f"{seed} has failed: replace `{UNDIAGNOSED}: ...` in {FIXED_SEEDS} with `bug: CAUSE` or "
-        "`false alarm: CAUSE`"
-        for seed, kind in read_fixed_seeds().items()
-        if kind == UNDIAGNOSED
-    ]
+    problems = list_missing_diagnoses(FIXED_SEEDS, FIXED_KINDS)
 
     def note_failure(seed: Seed, verdict: str) -> None:
         if verdict != "fine":
