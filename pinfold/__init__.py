@@ -185,4 +185,4 @@ __all__ = [
     "shared_buffer",
 ]
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
