@@ -115,7 +115,8 @@ def check_chunk_joins_predecessor(step: Step) -> None:
 
 
 def _find_predecessor(step: Step) -> Group | None:
-    chunk = step.event.spec.parent or step.event.beside
+    # The record has no parent if the put's own would close a cycle.
+    chunk = step.after.groups[step.event.spec.group].spec.parent or step.event.beside
     return step.before.groups.get(find_chain_group(step.before, chunk))
 
 
