@@ -375,6 +375,9 @@ def run_drain_command(
 
     No new groups are placed on a draining node. The default node is node.name. Purges and other
     drains stop waiting for a node that is drained while it is unreachable.
+
+    In a full cell, a drain evicts what does not fit. It first waits for any node that has space and
+    may recover, unless --wait has a short --timeout or --stall.
     """
     node = node or cli.config.settings.node.name
     if not node:
