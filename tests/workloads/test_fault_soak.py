@@ -1,11 +1,14 @@
 """The availability and latency checks of `soak --faults`."""
 
+from contextlib import suppress
 from itertools import chain
 
 import pytest
 
+import pinfold
 from pinfold.cli import main
 from pinfold.core.errors import Refusal
+from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.soak import fault_soak, steal_time
@@ -76,6 +79,28 @@ def test_soak_passes_with_a_hung_store(monkeypatch):
     assert [problem for problem in report.problems if "latency rose" not in problem] == []
     assert "shared" in report.service[0]["named"]
     assert report.evictions > 0
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_one_read_reveals_the_slow_disk_of_the_soak():
+    """The soak's reads of that disk can be so rare that none waits for another."""
+    (scenario,) = SCENARIOS["slow-disk"]
+    key = pinfold.Key("t", "m", "1", pinfold.Layout(), "prompt", 1)
+    options = ClusterOptions(nodes=("n1",), values={"node.dram": "16MiB", "node.ssd": "16MiB"})
+    with ChaosCluster(options) as cluster:
+        cache = cluster.connect()
+        cache.put_cache(key, [b"x" * 100], tier=pinfold.Tier.SSD)
+        scenario.inject(cluster, "n1", "")
+
+        with suppress(pinfold.CallFailed):  # a chunk on a disk that seems hung is a miss
+            cache.get_cache(key)
+
+        def list_symptoms():
+            return [each.detail for node in cluster.status().nodes for each in node.symptoms]
+
+        cluster.wait_until(list_symptoms)
+        assert list_symptoms()[0].startswith("disk is slow")
 
 
 def test_stolen_share_leaves_out_idle_time(tmp_path, monkeypatch):

@@ -102,8 +102,9 @@ def _slow_dns_and_kill_node(cluster: ChaosCluster, node: str, _other: str) -> No
 
 
 def _slow_disk(cluster: ChaosCluster, node: str, _other: str) -> None:
-    # The node soon gets no new copies, so its reads alone must wait for the 2 s that it reports.
-    cluster.slow_disk(node, ms=1_000)
+    # The node soon gets no new copies, and its reads may then be too rare to wait for each other.
+    # So one read must last for the 2 s that the node reports, and beyond the next heartbeat.
+    cluster.slow_disk(node, ms=3_500)
 
 
 def _slow_store(cluster: ChaosCluster, *_: str) -> None:
