@@ -36,7 +36,15 @@ DIAGNOSES = ROOT / "benchmarks/compared_seeds.txt"
 KINDS = ("bug", "chance", "price")
 VERDICTS_FOLDER = ROOT / "build/check-release/compared"
 """Has a file for each state of the source, with the verdicts of the seeds that have run."""
-SOURCE_FOLDERS = ("core", "backends", "transport", "pinfold", "benchmarks")
+SOURCE_PATTERNS = (
+    "core/**/*.py",
+    "backends/**/*.py",
+    "transport/**/*.py",
+    "pinfold/**/*.py",
+    "benchmarks/**/*.py",
+    "tests/engines/helpers.py",
+    "tests/engines/modelless.py",
+)
 RATIOS_MAX = {"recomputed": 1.1, "wait": 1.1, "CPU": 1.5}
 FINE = "fine"
 THIS_CHECKOUT = ""
@@ -125,8 +133,8 @@ def select_seeds(version: str) -> list[Seed]:
 
 def _hash_source() -> str:
     digest = sha256()
-    for folder in SOURCE_FOLDERS:
-        for file in sorted((ROOT / folder).rglob("*.py")):
+    for pattern in SOURCE_PATTERNS:
+        for file in sorted(ROOT.glob(pattern)):
             digest.update(file.read_bytes())
     return digest.hexdigest()
 

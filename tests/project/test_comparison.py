@@ -92,6 +92,15 @@ def test_fix_repeats_all_seeds_and_still_needs_its_diagnosis(sides):
     assert sides.check() == 0
 
 
+def test_change_to_the_engine_of_the_workloads_repeats_all_seeds(sides):
+    engine = comparison.ROOT / "tests/engines/modelless.py"
+    engine.parent.mkdir(parents=True)
+    engine.write_text("")
+    sides.check()
+    engine.write_text("is_fixed = True")
+    assert (sides.check(), len(sides.ran)) == (0, 6)
+
+
 def test_deleted_line_returns(sides):
     seed = sides.make_worse()
     sides.check()
