@@ -49,7 +49,10 @@ DEADLINE_OPTION = click.option(
     help="Abort after this long.  [default: directory.move]",
 )
 
+NO_RESPONSE = ("DeadlineReached", "Unreachable", "BreakerOpen")
 PROGRESS_MS = 10_000
+SILENCE_MS = 60_000
+"""How long a wait without --timeout tolerates a silent directory. Most failovers end sooner."""
 STALL_POLL_MS = 2_000
 DRAIN_PAUSE_S = 0.01
 POLL_MS = 100
@@ -62,7 +65,7 @@ def _explain_lost_contact(operation: str) -> Iterator[None]:
     try:
         yield
     except CallFailed as failed:
-        if failed.refusal.reason not in ("DeadlineReached", "Unreachable", "BreakerOpen"):
+        if failed.refusal.reason not in NO_RESPONSE:
             raise
         unknown = CallFailed(Failed(Refusal("DeadlineReached"), definite=False))
         unknown.add_note(
@@ -220,6 +223,15 @@ def _compute_wait_deadline_ms(cli: CliContext, conn: CliConnection) -> int:
     return monotonic_ms() + conn.config.timeout_ms if has_flag else sys.maxsize
 
 
+def _pause_before_retry(failed: CallFailed, deadline_ms: int, answered_ms: int) -> None:
+    """Raise `failed`, unless the directory is silent and the wait for it may continue."""
+    if deadline_ms == sys.maxsize:
+        deadline_ms = answered_ms + SILENCE_MS
+    if failed.refusal.reason not in NO_RESPONSE or monotonic_ms() >= deadline_ms:
+        raise failed
+    time.sleep(POLL_MS / 1_000)
+
+
 def _wait_with_progress(
     cli: CliContext,
     conn: CliConnection,
@@ -233,6 +245,7 @@ def _wait_with_progress(
     """
     step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
     deadline_ms = _compute_wait_deadline_ms(cli, conn)
+    answered_ms = monotonic_ms()
     while True:
         if query.want == "drained" and deadline_ms != sys.maxsize:
             query.left_ms = max(1, deadline_ms - monotonic_ms())
@@ -240,18 +253,18 @@ def _wait_with_progress(
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
                 return awaited
+            answered_ms = monotonic_ms()
             message = format_progress(awaited)
+            is_reported = True
         except CallFailed as failed:
-            if (
-                failed.refusal.reason != "DeadlineReached"
-                or deadline_ms == sys.maxsize
-                or monotonic_ms() >= deadline_ms
-            ):
-                raise
+            _pause_before_retry(failed, deadline_ms, answered_ms)
             message = "waiting for the directory"
+            # The other failures take no time, so they would flood the output.
+            is_reported = failed.refusal.reason == "DeadlineReached"
         if (remaining_ms := deadline_ms - monotonic_ms()) < PROGRESS_MS // 10:
             raise make_refusal("NodeNotReady", message)
-        cli.print_progress(message)
+        if is_reported:
+            cli.print_progress(message)
         step_ms = min(step_ms, remaining_ms)
 
 
@@ -494,7 +507,7 @@ def _wait_while_drain_advances(
                 left = copies
                 stalled_ms = monotonic_ms() + stall_ms
         except CallFailed as failed:
-            if failed.refusal.reason not in ("DeadlineReached", "Unreachable"):
+            if failed.refusal.reason not in NO_RESPONSE:
                 raise
             time.sleep(POLL_MS / 1_000)
     message = f"{node} is still draining: {left} copies are left"
@@ -543,6 +556,7 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
         deadline_ms = _compute_wait_deadline_ms(cli, conn)
         report_ms = monotonic_ms() + PROGRESS_MS
         left = conn.send_command(commands.DrainRuns(not off)).copies
+        answered_ms = monotonic_ms()
         while left and not off:
             message = (
                 f"{left} runs or returning nodes are left; "
@@ -555,7 +569,11 @@ def run_drain_runs_command(cli: CliContext, off: bool) -> None:
                 report_ms += PROGRESS_MS
             time.sleep(DRAIN_PAUSE_S)
             with _explain_lost_contact("drain"):
-                left = conn.send_command(commands.DrainRuns()).copies
+                try:
+                    left = conn.send_command(commands.DrainRuns()).copies
+                    answered_ms = monotonic_ms()
+                except CallFailed as failed:
+                    _pause_before_retry(failed, deadline_ms, answered_ms)
     outcome = "stored again" if off else "drained"
     cli.print_result({"outcome": outcome, "runs": left}, lambda: [f"runs {outcome}"])
 
