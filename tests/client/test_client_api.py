@@ -290,15 +290,16 @@ with connect("tcp://127.0.0.1:9", timeout_ms=100) as cache:
     try:
         cache.status()
     except loop.CallFailed as failed:
-        print(failed.refusal.reason)
+        print(failed.refusal.reason, flush=True)
+sys.stdin.read()  # on a busy host, the test's signal may come after the call
 """
 
 
 @pytest.mark.processes
 def test_client_paused_past_its_deadline_gets_a_refusal() -> None:
-    with subprocess.Popen(
-        [sys.executable, "-c", PAUSED_CLIENT_SCRIPT], stdout=subprocess.PIPE, text=True
-    ) as engine:
+    command = [sys.executable, "-c", PAUSED_CLIENT_SCRIPT]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as engine:
         assert engine.stdout is not None
         assert engine.stdout.readline() == "asks\n"
         suspend(engine)
