@@ -17,6 +17,7 @@ import pytest
 
 from pinfold.processes.cluster import ADDRESS_IN_USE, LocalCluster
 from pinfold.testing.chaos.cluster import InjectedFault
+from pinfold.transport.listener import NO_ALLOWLIST
 
 WARNING = re.compile(r'^\S+Z (warning|error) |^\{"time": "[^"]+", "level": "(warning|error)"')
 """The start of a warning or an error, in both log forms."""
@@ -28,6 +29,7 @@ BUSY_HOST = (
     "stepping down",
     "an unfinished write occupies slots",
     "waiting for the lease of the previous node",
+    NO_ALLOWLIST,
     # Another test took a free port first, or its peers still dial a port that it has given up.
     ADDRESS_IN_USE,
     "WrongStore",
