@@ -83,7 +83,7 @@ def _start_backlogs(release: str) -> Iterator[Measure]:
         return {
             "recomputed": outcome.computed_chunks,
             "wait": outcome.mean_wait_s,
-            "CPU": outcome.steps * outcome.step_cpu_ms,
+            "CPU": outcome.cpu_s,
         }
 
     with start_probe(vllm_backlogs.PROBE, release) as probe:

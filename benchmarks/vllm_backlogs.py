@@ -39,6 +39,8 @@ class Outcome(NamedTuple):
     """The loads that have failed because of an eviction that was over ten seconds old."""
     mean_wait_s: float
     steps: int
+    cpu_s: float
+    """The scheduler's, in all steps. The figures per step leave out the first ones."""
     step_cpu_ms: float
     step_reads: float
     lookups: int

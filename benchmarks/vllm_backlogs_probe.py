@@ -155,6 +155,7 @@ class Run:
             "stale_loads": self._totals["stale loads"],
             "mean_wait_s": mean(self._waits_s),
             "steps": len(self._step_cpu_s),
+            "cpu_s": sum(self._step_cpu_s),
             "step_cpu_ms": 1_000 * mean(self._step_cpu_s[WARM_UP_STEPS:] or self._step_cpu_s),
             "step_reads": mean(self._step_reads[WARM_UP_STEPS:] or self._step_reads),
             "lookups": self._time.lookups,

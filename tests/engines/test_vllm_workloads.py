@@ -1,6 +1,8 @@
 """Generated workloads on vLLM's real scheduler, in the virtual time of `vllm_queue`."""
 
 import random
+from contextlib import nullcontext
+from itertools import chain, repeat
 
 import pytest
 
@@ -54,6 +56,29 @@ def test_small_backlog_is_within_its_bounds():
     comparison = compare(draw_backlog(SMALL_BACKLOG), measure)
     assert comparison.ours.reusable_chunks > comparison.uncached.reused_chunks
     assert comparison.list_missed_bounds() == []
+
+
+def test_comparison_counts_the_cpu_time_of_the_first_step(monkeypatch):
+    from tests.engines import modelless  # noqa: F401  # it must import vLLM first
+
+    # isort: split
+    from benchmarks import comparison
+    from benchmarks import vllm_backlogs_probe as probe
+
+    first_step_s = 7
+    costs_s = chain([first_step_s], repeat(0))
+    run_step = probe.Run._run_step
+
+    def run_step_at_its_cost(run):
+        readings_s = chain([0], repeat(next(costs_s)))
+        with monkeypatch.context() as patch:
+            patch.setattr(probe, "thread_time", lambda: next(readings_s))
+            run_step(run)
+
+    monkeypatch.setattr(probe.Run, "_run_step", run_step_at_its_cost)
+    monkeypatch.setattr(comparison, "start_probe", lambda *_: nullcontext(probe.measure))
+    with comparison.FAMILIES["backlogs"].start(comparison.THIS_CHECKOUT) as measure:
+        assert measure(SMALL_BACKLOG)["CPU"] == pytest.approx(first_step_s)
 
 
 def test_batch_on_a_healthy_link_loads_every_hit(engines):

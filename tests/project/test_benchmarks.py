@@ -262,6 +262,7 @@ def test_backlog_misses_each_bound(miss) -> None:
         stale_loads=0,
         mean_wait_s=1,
         steps=145,
+        cpu_s=1,
         step_cpu_ms=1,
         step_reads=128,
         lookups=1,
