@@ -97,10 +97,10 @@ class Family(NamedTuple):
 
 
 FAMILIES = {
-    "memory": Family(64, partial(_start_cells, "memory")),
-    "disks": Family(32, partial(_start_cells, "disks")),
-    "queues": Family(80, _start_queues),
-    "backlogs": Family(24, _start_backlogs),
+    "memory": Family(192, partial(_start_cells, "memory")),
+    "disks": Family(96, partial(_start_cells, "disks")),
+    "queues": Family(240, _start_queues),
+    "backlogs": Family(72, _start_backlogs),
 }
 
 
