@@ -5,8 +5,9 @@
 
 Starts a cluster and three `vllm serve`, one at a time, and sends each the same prompts, some of
 them concurrently. The first engine runs without pinfold, the second stores its KV, and the third
-loads it. Prints a report, and exits with 1 if tokens differ or a prompt misses. Needs vLLM and
-`pip install 'PATH/TO/CLONE[server]'` in one environment (docs/engines/vllm.md).
+loads it. Prints a report, and exits with 1 if tokens differ, a prompt misses, or those two engines
+get different checksums of their weights. Needs vLLM and `pip install 'PATH/TO/CLONE[server]'` in
+one environment (docs/engines/vllm.md).
 """
 
 from __future__ import annotations
@@ -92,6 +93,8 @@ class Samples(NamedTuple):
     """The first of each list is a warm-up."""
     concurrent: dict[str, list[Completion]]
     usage: dict[str, Usage]
+    checksums: list[set[str]]
+    """Those of the weights, from each engine with pinfold. Each data-parallel rank logs one."""
 
 
 def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
@@ -284,7 +287,13 @@ def complete_prompts(args: argparse.Namespace, folder: Path) -> Samples:
         with run_vllm_server(args, folder / "load.log", cluster.endpoint, flags) as engine:
             single["pinfold"] = [engine.complete_prompt(number) for number in numbers]
             measure_concurrent_prompts(engine, "pinfold")
-    return Samples(single, concurrent, usage)
+    checksums = [read_weight_checksums(folder / log) for log in ("store.log", "load.log")]
+    return Samples(single, concurrent, usage, checksums)
+
+
+def read_weight_checksums(log: Path) -> set[str]:
+    text = log.read_text(errors="replace")
+    return set(re.findall(r"pinfold: checksum of the weights: (\w+)", text))
 
 
 def measure_difference(ours: Completion, reference: Completion) -> float:
@@ -393,13 +402,19 @@ def main() -> int:
     if not args.json:  # first, so that the report of a failed start has it
         print(*[f"{name + ':':13} {value}" for name, value in setup.items()], sep="\n", flush=True)
     with TemporaryDirectory(prefix="pinfold-") as folder:
-        samples, concurrent, usage = complete_prompts(args, Path(folder))
+        samples, concurrent, usage, checksums = complete_prompts(args, Path(folder))
         logs = "".join(log.read_text(errors="replace") for log in Path(folder).glob("*.log"))
     wrong = list_wrong_outputs(samples) + list_wrong_concurrent_outputs(concurrent)
     problems = wrong + list_missing_hits(samples)
     concurrent_hits = sum(each.cached_tokens > 0 for each in concurrent["pinfold"])
     if not concurrent_hits:
         problems.append("no concurrent prompt came from pinfold; raise --dram")
+    storing_checksums, loading_checksums = checksums
+    if not storing_checksums or storing_checksums != loading_checksums:
+        problems.append(
+            "two engines did not get the same checksum of their weights, so they would share after "
+            "a weight update only with revision_file"
+        )
     if problems:
         log_progress("\n".join(line for line in logs.splitlines() if "pinfold: " in line))
     table = {

@@ -3,7 +3,7 @@
 import pytest
 
 import pinfold
-from pinfold.engines.identity import Identity
+from pinfold.engines.identity import Identity, Weights
 from pinfold.settings.cells import parse_cell_endpoints
 from tests.support.processes import make_cli_runner, make_small_cluster
 
@@ -32,16 +32,11 @@ def test_long_cell_list_is_refused():
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_byte_order_mark_is_not_part_of_a_revision(tmp_path, encoding):
-    (tmp_path / "revision").write_text("step-7\r\n", encoding=encoding)
-    names = {
-        Identity("m", {}, None, **options).name
-        for options in (
-            {"revision_file": str(tmp_path / "revision")},
-            {"revision": "\ufeffstep-7"},
-            {"revision": "step-7"},
-        )
-    }
-    assert len(names) == 1
+    file = tmp_path / "revision"
+    updated = Identity("m", {}, lambda: Weights("m", "initial"), revision_file=str(file))
+    file.write_text("step-7\r\n", encoding=encoding)
+    names = {Identity("m", {}, None, revision=each).name for each in ("\ufeffstep-7", "step-7")}
+    assert names == {updated.take_new_revision()}
 
 
 @pytest.mark.processes

@@ -78,12 +78,6 @@ def test_weights_changed_after_loading_are_unidentified(write_checkpoint, tmp_pa
     for path in (write_checkpoint("a", "new"), str(tmp_path / "latest")):
         with pytest.raises(Unidentified, match="changed after"):
             identify_model_weights(path, loaded_ns=loaded_ns)
-    (tmp_path / "revision").write_text("v2")
-    assert (
-        make_model_identity(revision_file=str(tmp_path / "revision"), loaded_ns=loaded_ns)
-        .name[1]
-        .startswith("private-")
-    )
 
 
 def test_hub_snapshot_is_identified_by_its_commit(write_checkpoint, tmp_path):
@@ -116,31 +110,25 @@ def test_unidentified_weights_get_an_identity_that_no_other_engine_shares(write_
         identify_model_weights(write_checkpoint("a"), load_format="remote_instance")
 
 
-def test_engines_share_no_kv_after_reset_until_revision_is_rewritten(tmp_path):
+def test_revision_file_names_no_initial_weights_and_each_write_counts_once(tmp_path):
     file = tmp_path / "revision"
-    one = make_model_identity(revision_file=str(file))
-    other = make_model_identity(revision_file=str(file), dummy=True)
-    fixed = make_model_identity(revision="v2")
-    assert one.name == make_model_identity().name
-    file.write_text("v2\n")
-    for each in (one, other, fixed):
-        each.reset()
-    assert one.name == other.name == make_model_identity(revision_file=str(file)).name != fixed.name
-    one.reset()
-    assert one.name not in (other.name, fixed.name, make_model_identity().name)
-    spend_time(TICK_S)
-    file.write_text("v2\n")
-    one.reset()
-    assert one.name == other.name
+    file.write_text("v1\n")
+    identity = make_model_identity(revision_file=str(file))
+    assert identity.name == make_model_identity().name
+    for _ in range(2):
+        assert identity.take_new_revision() is None
+        spend_time(TICK_S)
+        file.write_text("v1\n")
+        assert identity.take_new_revision() == make_model_identity(revision="v1").name
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", bytes(7), b"step\0\0\0", b"step-\xc3"])
 def test_half_written_revision_file_names_no_weights(tmp_path, content):
     file = tmp_path / "revision"
+    file.write_text("v1")
     identity = make_model_identity(revision_file=str(file))
     file.write_bytes(content)
-    identity.reset()
-    assert identity.name[1].startswith("private-")
+    assert identity.take_new_revision() is None
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """Functions that tests run inside an engine's process, with `Engine.run`."""
 
 import os
+from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import patch
 
 
 def count_chunks_kept_for_kv_events(engine):
@@ -34,6 +36,67 @@ def change_one_weight(engine, reset):
             worker.get_model().model.layers[0].input_layernorm.weight.data[-1] += 1
 
     return engine.reset(reset, lambda: engine.llm.collective_rpc(write))
+
+
+def scale_first_norm(engine, factor):
+    """A power of two can be undone exactly, and 1 changes nothing."""
+
+    def scale(model):
+        model.model.layers[0].input_layernorm.weight.data *= factor
+
+    engine.llm.apply_model(scale)
+
+
+def call_workers(engine, method):
+    engine.llm.collective_rpc(method)
+
+
+def make_checksums_seem_slow(_):
+    """Each checksum advances the budget's clock by 3 s, and nothing else does."""
+    from pinfold.engines.identity import comparison_budget
+    from pinfold.engines.vllm import hooks
+
+    now_s = comparison_budget.monotonic()
+    compute = hooks.compute_weight_checksum
+
+    def compute_slowly(models):
+        nonlocal now_s
+        now_s += 3
+        return compute(models)
+
+    hooks.compute_weight_checksum = compute_slowly
+    comparison_budget.monotonic = lambda: now_s
+
+
+@contextmanager
+def hide_one_weight(engine):
+    """As a kernel does that packs a layer's weight into an object of its own."""
+    import torch
+
+    layer = engine.core.model_executor.driver_worker.get_model().model.layers[0]
+    layer.experts = torch.nn.ParameterDict({"w2_weight": torch.nn.Parameter(torch.empty(0))})
+    yield
+    del layer.experts
+
+
+@contextmanager
+def pretend_data_parallel_experts(engine):
+    """Only for the hooks: vLLM's CPU build has no data-parallel experts."""
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(is_moe=True),
+        parallel_config=SimpleNamespace(data_parallel_size=2, enable_eplb=False),
+    )
+    from pinfold.engines.vllm import hooks
+
+    describe = hooks._describe_experts_gap
+    with patch.object(hooks, "_describe_experts_gap", lambda _: describe(config)):
+        yield
+
+
+def reset_and_ask_within(engine, context, prompt):
+    with context(engine):
+        assert engine.reset("plain")
+        return engine.ask(prompt)
 
 
 def count_workers(engine):

@@ -341,19 +341,51 @@ def test_sglang_ranks_share_pages_only_if_their_kv_is_identical(storage_factory)
         assert storage_factory(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
 
 
-def test_after_clear_servers_share_new_pages_only_with_named_revision(storage_factory, tmp_path):
+def update_and_clear(storage, file, revision):
+    storage.identity.record_update("an update")
+    storage.identity.record_flush()
+    name_and_clear(storage, file, revision)
+
+
+def name_and_clear(storage, file, revision):
+    wait_until(
+        lambda: file.write_text(revision) and storage.identity.has_new_revision(), "the file is new"
+    )
+    storage.clear()
+
+
+def test_servers_share_new_pages_only_after_an_update_with_a_name(storage_factory, tmp_path):
     file = tmp_path / "revision"
-    one = storage_factory(revision_file=str(file))
-    other = storage_factory(revision_file=str(file))
+    one = storage_factory(revision="", revision_file=str(file))
+    other = storage_factory(revision="", revision_file=str(file))
     unnamed = storage_factory()
-    file.write_text("v2")
-    one.clear()
-    unnamed.clear()
-    store_pages(other)
-    assert [each.batch_exists(KEYS) for each in (one, unnamed, storage_factory())] == [0, 0, PAGES]
-    other.clear()
+    update_and_clear(one, file, "v2")
     store_pages(one, KEYS[:3])
-    assert (other.batch_exists(KEYS), unnamed.batch_exists(KEYS)) == (3, 0)
+    store_pages(unnamed)
+    unnamed.clear()
+    assert [each.batch_exists(KEYS) for each in (one, unnamed, storage_factory())] == [3, 0, PAGES]
+    restarted = storage_factory(revision="", revision_file=str(file))
+    assert restarted.batch_exists(KEYS) == PAGES, "these are its checkpoint's"
+    name_and_clear(other, file, "v2")
+    assert other.batch_exists(KEYS) == 0, "it has had no update"
+    for each in (other, restarted):
+        update_and_clear(each, file, "v2")
+        assert each.batch_exists(KEYS) == 3
+
+
+def test_name_is_not_used_again_after_another_update(storage_factory, tmp_path, caplog):
+    file = tmp_path / "revision"
+    server = storage_factory(revision="", revision_file=str(file))
+    update_and_clear(server, file, "v1")
+    store_pages(server)
+    server.clear()
+    assert server.batch_exists(KEYS) == 0, "the file may be outdated"
+    name_and_clear(server, file, "v1")
+    assert server.batch_exists(KEYS) == PAGES
+    for revision in ("v1", "v2", "v1"):
+        update_and_clear(server, file, revision)
+        assert server.batch_exists(KEYS) == 0
+    assert "give each update a new name" in caplog.messages[-1]
 
 
 @pytest.mark.parametrize(

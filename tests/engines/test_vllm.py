@@ -169,7 +169,10 @@ def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_p
 @SLOW
 def test_secondary_tier_shares_kv_bit_for_bit(cluster, model, reference_output):
     config = make_tier_config(
-        type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
+        type="PinfoldTier",
+        module_path="pinfold.engines.vllm",
+        endpoint=cluster.endpoint,
+        revision="1",
     )
     first, second = [
         run_prompt_on_new_engine(model, "", kv_transfer_config=config) for _ in range(2)

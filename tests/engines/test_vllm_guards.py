@@ -156,7 +156,10 @@ def test_staging_pool_refuses_unequal_pipeline_stages(empty_tenant_options, tmp_
 @SLOW
 def test_secondary_tier_serves_tensor_parallel_workers_on_one_host(cluster, model):
     config = make_tier_config(
-        type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
+        type="PinfoldTier",
+        module_path="pinfold.engines.vllm",
+        endpoint=cluster.endpoint,
+        revision="1",
     )
     config["kv_connector_extra_config"]["blocks_per_chunk"] = 8
     layout = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}

@@ -163,11 +163,16 @@ def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path)
     file = tmp_path / "revision"
     trained = make_model(tmp_path / "trained", 8)
     extra = {"model": "policy", "revision_file": str(file)}
-    file.write_text("step-1\n")
     with (
         start_engine(model, cluster.endpoint, extra) as one,
         start_engine(model, cluster.endpoint, extra) as other,
     ):
+        assert (one.check(PROMPT), other.check(PROMPT)) == (0, ALL)
+        for llm in (one, other):
+            llm.reload_weights(make_model(tmp_path / "step-1", 9), None)
+        file.write_text("step-1\n")
+        assert one.reset("connector")
+        assert other.reset("connector")
         assert (one.check(PROMPT), other.check(PROMPT)) == (0, ALL)
         file.write_text("step-2\n")
         assert one.reload_weights(trained)
@@ -188,18 +193,32 @@ def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path)
                 lambda: not cache.list_groups(revision="step-1").groups, "the old version is purged"
             )
         assert other.check(PROMPT) == ALL
-        assert other.reload_weights(model)
+        assert other.reload_weights(make_model(tmp_path / "step-3", 10))
         assert other.check(PROMPT) == 0, "these weights have no revision name"
+        file.write_text("step-2\n")
+        assert other.reset("connector")
+        assert other.check(PROMPT) == 0, "that name is taken"
 
 
-def test_lora_replaced_under_running_engine_is_not_cached(cluster, model, tmp_path):
-    adapter = make_lora(tmp_path / "adapter", 1)
-    with (
-        start_engine(model, cluster.endpoint, enable_lora=True) as llm,
-        connect(cluster.endpoint) as cache,
-    ):
-        llm.ask(PROMPT, adapter)
-        make_lora(adapter, 2)
-        assert llm.check(make_prompt(6), lora=adapter) == 0
-        assert list_run_lengths(cache) == [2]
-        assert llm.read_log().count("not caching requests with the LoRA adapter") == 1
+def test_restarted_engine_shares_its_checkpoint_until_it_is_updated(cluster, model, tmp_path):
+    file = tmp_path / "revision"
+    trained = make_model(tmp_path / "trained", 8)
+    extra = {"model": "policy", "revision_file": str(file)}
+    with start_engine(model, cluster.endpoint, extra) as llm:
+        llm.ask(make_prompt(6))
+        file.write_text("step-1")
+        assert llm.reload_weights(trained)
+        llm.ask(PROMPT)
+        llm.ask(make_prompt(7))
+        llm.ask(make_prompt(8))
+    with start_engine(model, cluster.endpoint, extra) as llm:
+        assert (llm.check(PROMPT), llm.check(make_prompt(6))) == (0, ALL)
+        file.write_text("step-1")
+        assert llm.reset("connector")
+        assert llm.check(make_prompt(7)) == 0
+        file.write_text("step-1")
+        assert llm.reload_weights(model)
+        assert llm.check(make_prompt(8)) == 0
+        file.write_text("step-1")
+        assert llm.reload_weights(trained)
+        assert llm.check(PROMPT) == ALL

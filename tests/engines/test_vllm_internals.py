@@ -66,7 +66,7 @@ def test_every_worker_method_about_weights_is_classified():
     """A method that a new release adds must be watched, or listed here after reading it."""
     from vllm.v1.worker.gpu_worker import Worker
 
-    from pinfold.engines.vllm.hooks import UPDATE_CALLS
+    from pinfold.engines.vllm.worker_calls import UPDATE_CALLS
 
     write_nothing = {
         "compute_weight_checksums",

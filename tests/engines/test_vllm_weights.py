@@ -13,7 +13,17 @@ import pytest
 from tests.engines.forked import RESETS, make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_model, make_tier_config, require_engine
 from tests.engines.patches import discard_kv_cache_in_sleep, log_weight_checksums, skip
-from tests.engines.probes import change_one_weight, count_workers, update_as_a_trainer
+from tests.engines.probes import (
+    call_workers,
+    change_one_weight,
+    count_workers,
+    hide_one_weight,
+    make_checksums_seem_slow,
+    pretend_data_parallel_experts,
+    reset_and_ask_within,
+    scale_first_norm,
+    update_as_a_trainer,
+)
 from tests.engines.variations import LAYOUTS
 
 pytestmark = require_engine("vllm")
@@ -51,7 +61,7 @@ def engine_pair(request, module_cluster, model):
         options = {"environment": {"VLLM_RELOAD_MODE": "layerwise"}}
     elif request.param == "secondary tier":
         tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"}
-        config = make_tier_config(**tier | extra, endpoint=module_cluster.endpoint)
+        config = make_tier_config(**tier | extra, endpoint=module_cluster.endpoint, revision="1")
         config["kv_connector_extra_config"]["blocks_per_chunk"] = 8
         options = {"kv_transfer_config": config}
     options = options | {"patches": [discard_kv_cache_in_sleep, log_weight_checksums]}
@@ -100,6 +110,20 @@ def test_updated_engine_shares_nothing_until_it_has_the_old_weights(engines, mod
     assert count_shared_tokens(one, other) == (ALL, ALL)
 
 
+@pytest.mark.parametrize("reset", RESETS)
+def test_engines_share_after_equal_updates_only(request, engines, model, trained, reset):
+    one, other = engines
+    request.addfinalizer(partial(other.reload_weights, model))
+    shared = 0 if "secondary tier" in request.node.name else ALL  # it knows no overrides
+    for llm in engines:
+        assert llm.reload_weights(trained, reset)
+    assert count_shared_tokens(one, other) == (shared, shared)
+    assert one.run(change_one_weight, reset)
+    assert count_shared_tokens(one, other) == (0, 0)
+    assert other.run(change_one_weight, reset)
+    assert count_shared_tokens(one, other) == (shared, shared)
+
+
 def test_update_makes_the_identity_private_without_a_reset(engines, trained):
     one, other = engines
     one.reload_weights(trained, None)
@@ -128,6 +152,72 @@ def test_weights_are_read_once_per_update(engines, model, stop):
     assert one.reset("connector")
     assert count_shared_tokens(one, other) == (ALL, ALL)
     assert count_checksums(one) == before + 1
+
+
+def test_only_an_unknown_call_costs_a_checksum_and_it_costs_no_hit(engines):
+    one, other = engines
+    before = count_checksums(one)
+    one.run(call_workers, "get_model_inspection")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    assert count_checksums(one) == before
+    for _ in range(3):
+        one.run(scale_first_norm, 1)
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    assert count_checksums(one) == before + 1
+
+
+def test_kv_of_weights_that_a_call_has_briefly_changed_is_not_shared(engines):
+    one, other = engines
+    (stored, computed) = next(PROMPTS), next(PROMPTS)
+    other.ask(stored)
+    one.run(scale_first_norm, 2)
+    assert one.check(stored) == 0
+    one.ask(computed)
+    one.run(scale_first_norm, 0.5)
+    assert one.ask(computed)["cached"] >= ALL, "vLLM still has the KV of the other weights"
+    assert other.check(computed) == 0
+    assert one.reset("plain")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+
+
+def test_frequent_calls_end_the_comparisons_until_a_reset(cluster, model):
+    """Without prefix caching, only pinfold could serve the KV of earlier weights."""
+    (shared, private) = next(PROMPTS), next(PROMPTS)
+    patches = [log_weight_checksums]
+    with start_engine(model, cluster.endpoint, patches=patches, enable_prefix_caching=False) as llm:
+        llm.ask(shared)
+        llm.run(make_checksums_seem_slow)
+        llm.run(scale_first_norm, 1)
+        assert llm.check(shared) == ALL
+        llm.run(scale_first_norm, 1)
+        assert llm.check(shared) == 0
+        assert llm.check(private) == 0
+        assert llm.check(private) == ALL
+        llm.run(scale_first_norm, 2)
+        assert llm.check(private) == 0
+        assert count_checksums(llm) == 2, "one at the start, and one after the first call"
+        assert llm.read_log().count("the call apply_model may change the weights") == 1
+        llm.run(scale_first_norm, 0.5)
+        assert llm.reset("plain")
+        assert llm.check(shared) == ALL
+
+
+@pytest.mark.parametrize(
+    ("hide", "reason"),
+    [
+        (hide_one_weight, "a kernel hides the weights of model.layers.0.experts"),
+        (pretend_data_parallel_experts, "other data-parallel ranks have some of the experts"),
+    ],
+    ids=["hidden weight", "data-parallel experts"],
+)
+def test_checksum_that_misses_weights_is_no_name(cluster, model, trained, hide, reason):
+    prompt = next(PROMPTS)
+    with start_engine(model, cluster.endpoint) as llm:
+        for _ in range(2):
+            llm.reload_weights(trained, None)
+            with_gap = llm.run(reset_and_ask_within, hide, prompt)
+            assert with_gap["cached"] == 0
+        assert reason in llm.read_log()
 
 
 def test_request_that_waits_during_a_direct_write_loads_nothing(engines):

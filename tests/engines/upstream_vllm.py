@@ -48,7 +48,12 @@ class TierUnderUpstreamTests(PinfoldTier):
             check_tier_is_safe_without_connector=DEFAULT,
         ):
             super().__init__(
-                *given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more
+                *given,
+                endpoint=os.environ["PINFOLD_ENDPOINT"],
+                tenant=tenant,
+                timeout="4s",
+                revision="1",
+                **more,
             )
         self.file_mapper = ChunkFileMapper(root_dir)
         self._standalone = False  # upstream tests call drain_jobs() to wait, not to reset

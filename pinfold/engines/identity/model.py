@@ -30,6 +30,8 @@ from pinfold.system.clock import wall_time_ns
 
 LOCAL: Final = "local"
 """`Key.model` of weights that are identified by content. Their path must not be part of the key."""
+PRIVATE_PREFIX: Final = "private-"
+"""The start of a revision that only one engine has."""
 WEIGHT_SUFFIXES: Final = frozenset({".safetensors", ".bin", ".pt", ".pth", ".gguf"})
 IRRELEVANT: Final = re.compile(
     r"\.|.*\.(md|log)$|tokenizer|generation_config|optimizer|scheduler|rng_state|train(er|ing)_"
@@ -62,6 +64,7 @@ HASH_DIGITS: Final = 32
 LOG: Final = logging.getLogger("pinfold.engines.identity")
 SECRET_PART: Final = "model_loader_extra_config"
 """In vLLM and SGLang, it can hold the credentials of a checkpoint's storage."""
+Name = tuple[str, str]
 
 
 class Unidentified(Exception):
@@ -83,13 +86,15 @@ class Identity:
     """The name under which one engine stores and finds chunks.
 
     `model` is the model's name or path, and `parts` holds every setting that changes the bytes.
-    `find` identifies the weights; it is called only if neither `revision` nor `revision_file` names
-    them. If it raises `Unidentified`, the identity is private to this object. `loaded_ns` is a
-    wall-clock time just before the engine read its weights. With `dummy`, the initial weights are
+    `find` identifies the initial weights, unless `revision` names them. If it raises
+    `Unidentified`, the identity is private to this object. With `dummy`, the initial weights are
     random, so no name applies to them.
+
+    `revision_file` names only the weights of later updates. An engine that restarts has its initial
+    checkpoint, whatever the trainer has written there since.
     """
 
-    name: tuple[str, str]
+    name: Name
     """`Key.model` and `Key.model_revision`. The latter is `REVISION#DIGEST`, which
     `--revision REVISION` selects.
     """
@@ -102,7 +107,6 @@ class Identity:
         *,
         revision: str = "",
         revision_file: str = "",
-        loaded_ns: int = 0,
         dummy: bool = False,
         log: logging.Logger = LOG,
     ) -> None:
@@ -112,79 +116,64 @@ class Identity:
             raise ValueError("pinfold: set either revision or revision_file, not both")
         self._model = model
         self._digest = hash_json_value(parts)
-        self._file = revision_file
+        self.revision_file = revision_file
         self._log = log
         self._last_read = self._read_revision_file()
-        file_revision, written_ns = self._last_read
         shown = json.dumps(_hide_secrets(parts), sort_keys=True, default=_to_json_value)
         log.info("pinfold: identity parts: %s", shown)
         if dummy:
             self.switch_to_unshared_identity("the weights are random (load format dummy)")
-        elif 0 < loaded_ns < written_ns:
-            self.switch_to_unshared_identity(
-                f"{revision_file} changed while the engine was starting"
-            )
         else:
             try:
-                self._set_name_from_weights(
-                    Weights(model, revision or file_revision)
-                    if revision or file_revision
-                    else find()
-                )
+                self._set_name_from_weights(Weights(model, revision) if revision else find())
             except Unidentified as error:
                 self.switch_to_unshared_identity(
                     f"cannot identify the weights: {error}; set the option revision"
                 )
 
-    def reset(self) -> None:
-        """Choose a new name, because the weights may have changed.
-
-        The identity becomes private, unless the revision file has a new name.
-        """
-        if not self.adopt_new_revision():
-            remedy = self.describe_naming("reset")
-            self.switch_to_unshared_identity(
-                f"the cache was reset and the weights' version is unknown; {remedy}"
-            )
-
     def has_new_revision(self) -> bool:
-        """Return whether `adopt_new_revision` would find a name."""
+        """Return whether `take_new_revision` would find a name."""
         revision, written_ns = self._read_revision_file()
         return bool(revision) and (revision, written_ns) != self._last_read
 
-    def adopt_new_revision(self) -> bool:
-        """Use the name in the revision file, if the file was written since it was last read."""
-        before, self._last_read = self._last_read, self._read_revision_file()
-        is_new = bool(self._last_read[0]) and self._last_read != before
-        if is_new:
-            self._set_name_from_weights(Weights(self._model, self._last_read[0]))
-        return is_new
+    def take_new_revision(self) -> Name | None:
+        """Return the revision file's name, or None unless it was written since the last call."""
+        before = self._last_read
+        self._last_read = self._read_revision_file()
+        revision, _ = self._last_read
+        if not revision or self._last_read == before:
+            return None
+        return self.make_name(Weights(self._model, revision))
 
     def describe_naming(self, reset: str) -> str:
         """Return how the operator names a new version of the weights, given a kind of reset."""
-        if self._file:
-            return f"write it to {self._file} before each {reset}"
+        if self.revision_file:
+            return f"write it to {self.revision_file} before each {reset}"
         return "set the option revision_file"
+
+    def make_name(self, weights: Weights) -> Name:
+        """Return the name that this engine has with these weights."""
+        return weights.model, f"{weights.revision}#{self._digest}"
 
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
         """Switch to a unique name, so that no other engine shares this engine's chunks."""
-        weights = Weights(self._model, f"private-{uuid4().hex}")
+        weights = Weights(self._model, f"{PRIVATE_PREFIX}{uuid4().hex}")
         if not quiet:
             self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
         self._set_name_from_weights(weights, quiet=quiet)
 
-    def set_name(self, name: tuple[str, str], *, quiet: bool = False) -> None:
+    def set_name(self, name: Name, *, quiet: bool = False) -> None:
         self.name = name
         if not quiet:
             self._log.info("pinfold: identity: model=%s revision=%s", *name)
 
     def _set_name_from_weights(self, weights: Weights, *, quiet: bool = False) -> None:
-        self.set_name((weights.model, f"{weights.revision}#{self._digest}"), quiet=quiet)
+        self.set_name(self.make_name(weights), quiet=quiet)
 
     def _read_revision_file(self) -> tuple[str, int]:
-        if self._file:
+        if self.revision_file:
             try:
-                file = Path(self._file)
+                file = Path(self.revision_file)
                 revision = read_text(file).strip()
                 if "\0" in revision:  # every version of the weights could get this name
                     raise ValueError("it contains zero bytes, as after a crash during a write")

@@ -1,7 +1,7 @@
 """A checksum of all bytes of a running engine's weights, on any device.
 
-The bytes are hashed on the host, which takes no device memory. Only checksums of one process are
-comparable, because kernels choose their own formats.
+The bytes are hashed on the host, which takes no device memory. Kernels choose their own formats, so
+equal weights have equal checksums only in engines with the same kernels and parallel layout.
 
 The checksum covers the parameters and persistent buffers of the model and its draft model. vLLM's
 CPU kernels hide the weights of linear layers, so there it covers each layer's output for 16 fixed
@@ -10,6 +10,7 @@ inputs.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ from pinfold.engines.identity.model import hash_json_value
 
 SLICE_BYTES: Final = 8 * 2**20
 PROBE_ROWS: Final = 16
+MATRIX_NAME: Final = re.compile(r".*weight(_packed)?")
+"""The name of a layer's main parameter. Others, such as zero points, can be empty if unused."""
 
 
 def compute_weight_checksum(models: Iterable[Any]) -> str:
@@ -37,14 +40,41 @@ def compute_weight_checksum(models: Iterable[Any]) -> str:
         )
 
 
+def find_hidden_weight(models: Iterable[Any]) -> str:
+    """Return the name of a layer whose weights the checksum does not cover, or ""."""
+    for model in models:
+        for name, module in model.named_modules():
+            if _hides_weight(module):
+                return name or type(module).__name__
+    return ""
+
+
+def _hides_weight(module: Any) -> bool:
+    """A kernel that takes a matrix over leaves an empty parameter, another object, or nothing."""
+    parameters = dict(module.named_parameters(recurse=False))
+    if any(each.is_meta for each in parameters.values()):
+        return True
+    if _is_probed(module):
+        return False
+    matrices = [each for name, each in parameters.items() if MATRIX_NAME.fullmatch(name)]
+    if not matrices:
+        # vLLM's linear layers, embeddings and experts have both. A LoRA wrapper only forwards them.
+        return hasattr(module, "quant_method") and hasattr(type(module), "weight_loader")
+    return not all(list(_list_plain_tensors(each)) for each in matrices)
+
+
+def _is_probed(module: Any) -> bool:
+    """vLLM's CPU kernels keep a linear layer's weight, so only its output shows it."""
+    return hasattr(module, "cpu_linear") and not module.weight.numel()
+
+
 def _list_weights(module: Any) -> Iterator[Any]:
     yield from module.parameters(recurse=False)
     # The other buffers are tables and workspaces, which change without an update.
     for name, buffer in module.named_buffers(recurse=False):
         if name not in module._non_persistent_buffers_set:
             yield buffer
-    # vLLM's CPU kernels keep a linear layer's weight to themselves, so only its output shows it.
-    if hasattr(module, "cpu_linear") and not module.weight.numel():
+    if _is_probed(module):
         shape = PROBE_ROWS, getattr(module, "input_size_per_partition", module.input_size)
         probe = torch.randn(shape, generator=torch.Generator().manual_seed(0), device="cpu")
         yield module.cpu_linear(probe.to(module.params_dtype), module.weight, None)

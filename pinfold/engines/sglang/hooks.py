@@ -108,12 +108,17 @@ class SchedulerHooks:
         self.has_seen_update = False
 
     def on_request(self, dispatch: Callable[..., Any], dispatcher: Any, request: Any) -> Any:
+        if not may_change_weights(request):
+            return dispatch(dispatcher, request)
         # Before the update, because one that fails may have written some of the weights.
-        if may_change_weights(request):
-            self.has_seen_update = True
+        self.has_seen_update = True
+        for identity in self.identities.values():
+            identity.record_update(f"{type(request).__name__} may change the weights")
+        response = dispatch(dispatcher, request)
+        if not getattr(response, "success", True):
             for identity in self.identities.values():
-                identity.record_update(f"{type(request).__name__} may change the weights")
-        return dispatch(dispatcher, request)
+                identity.record_failed_update()
+        return response
 
     def on_batch(self, prepare: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         for identity in self.identities.values():

@@ -15,6 +15,7 @@ from pinfold.engines.identity import (
     hash_json_value,
     identify_model_weights,
 )
+from pinfold.engines.identity.model import PRIVATE_PREFIX, Name
 from pinfold.engines.versions import read_identity_fields, require_attributes
 from pinfold.system.clock import seconds_since_host_boot, wall_time_ns
 
@@ -48,26 +49,63 @@ class ServerIdentity(Identity):
         self._server_id = server_id
         self._generation = 0
         """The number of resets and updates."""
-        self._private_name: tuple[str, str] | None = None
+        self._private_name: Name | None = None
         self._has_kv = True
         """Whether SGLang's caches may hold any KV. A backend can be attached at any time."""
         self.has_stale_kv = False
         """Whether they may hold KV of earlier weights, or KV that was computed from it."""
+        self._is_updated = False
+        """Whether the weights may differ from those of `_last_name`."""
         super().__init__(*args, **options)
+        self._last_name = self.name
+        """The server's name at its start, or the last one that it took from the revision file."""
+        self._used_names = {self.name}
 
     def reset(self) -> None:
+        """Take the revision file's name if it applies to the weights, or else a private one."""
         self._generation += 1
-        super().reset()
+        try:
+            self._last_name = self._choose_name()
+        except Unidentified as error:
+            self.switch_to_unshared_identity(str(error))
+        else:
+            self._is_updated = False
+            self._used_names.add(self._last_name)
+            self.set_name(self._last_name)
+
+    def _choose_name(self) -> Name:
+        """SGLang's weights have no checksum, so each update needs a name of its own."""
+        stated = self.take_new_revision()
+        if stated is None:
+            remedy = self.describe_naming("reset")
+            raise Unidentified(f"the cache was reset and the weights' version is unknown; {remedy}")
+        if self._is_updated and stated in self._used_names:
+            raise Unidentified(
+                "revision_file repeats a name from before the last update; give each update a new "
+                "name"
+            )
+        if not self._is_updated and stated != self._last_name:
+            raise Unidentified(
+                "revision_file has a new name, but this server has had no update since its last "
+                "one; update its weights first"
+            )
+        return stated
 
     def record_update(self, reason: str) -> None:
         """Take a new private name, because the weights are about to change."""
         self.has_stale_kv = self._has_kv  # first, so that a thread that sees the new name sees this
         self._generation += 1
+        self._is_updated = True
         remedy = self.describe_naming("clear of the storage backend")
         self.switch_to_unshared_identity(
             f"{reason}; to share again, name their version: {remedy}",
             quiet=self.name == self._private_name,
         )
+
+    def record_failed_update(self) -> None:
+        """Note that the weights are neither those of a past name, nor those of the next one."""
+        self._is_updated = False
+        self._last_name = self.name
 
     def record_new_kv(self) -> None:
         """Note that SGLang is about to compute or load KV."""
@@ -81,7 +119,7 @@ class ServerIdentity(Identity):
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
         if not quiet:
             log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        name = f"private-{hash_json_value([self._server_id, self._generation])}"
+        name = f"{PRIVATE_PREFIX}{hash_json_value([self._server_id, self._generation])}"
         self._set_name_from_weights(Weights(self._model, name), quiet=quiet)
         self._private_name = self.name
 
@@ -196,7 +234,6 @@ def build_server_identity(
         identify_main_weights,
         revision=revision,
         revision_file=revision_file,
-        loaded_ns=started_ns,
         dummy=args.load_format == "dummy",
         log=log,
     )

@@ -126,10 +126,10 @@ class Prompt:
 
     root: str = ""
     """The same in all of its keys, so that all workers' chunks go to one cell."""
-    fingerprint: Callable[[], str | None] | None = None
-    """Identifies its LoRA adapter, or returns None if it bypasses pinfold. Called for every
-    transfer, because the files can change, and a streaming request gets new inputs.
-    """
+    is_hashed: Callable[[], bool] = lambda: True
+    """Whether vLLM's hashes cover its inputs. A streaming request gets new ones as it runs."""
+    fingerprint_adapter: Callable[[], str | None] = lambda: ""
+    """Identifies its LoRA adapter, which can be replaced. With None, it bypasses pinfold."""
     is_stale: bool = False
     """The weights changed while it ran, so its KV belongs to no identity."""
     handoff: HandoffWait | None = None
@@ -171,7 +171,9 @@ class Catalog:
             if vllm_config is None
             else get_model_name(vllm_config.model_config)
         )
-        if vllm_config is not None:
+        self.knows_model = vllm_config is not None
+        """Whether the identity has the model's configuration, and so lacks only its weights."""
+        if self.knows_model:
             identify = partial(build_engine_identity, vllm_config, layout, surveys)
         else:
             parts = describe_settings_and_layers(engine, layout, surveys) if engine else {}
@@ -237,8 +239,8 @@ class Catalog:
     def _make_key_template(self, request: str) -> KeyTemplate | None:
         """Return None if the request bypasses pinfold."""
         prompt = self._prompts.get(request) or Prompt()
-        adapter = "" if prompt.fingerprint is None else prompt.fingerprint()
-        if adapter is None or prompt.is_stale:
+        adapter = prompt.fingerprint_adapter()
+        if adapter is None or prompt.is_stale or not prompt.is_hashed():
             return None
         blocks = count_chunk_blocks(self._shard_bytes)
         return KeyTemplate(self._tenant, self.identity.name, adapter, prompt.root, blocks)

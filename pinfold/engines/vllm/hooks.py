@@ -1,4 +1,4 @@
-"""Hooks in vLLM's engine core, through which the identity follows the weights.
+"""Hooks in vLLM's engine core, through which cache keys follow the weights and LoRA adapters.
 
 vLLM tells a connector about no weight update, sleep or resume, and about only some cache resets.
 
@@ -12,31 +12,40 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
+from functools import partial
 from importlib import import_module
 from inspect import ismethod, signature
-from typing import Any, Final
+from typing import Any
 
 from pinfold.engines.identity import hash_json_value
-from pinfold.engines.identity.weight_checksum import compute_weight_checksum
-from pinfold.engines.identity.weight_tracker import WeightTracker
+from pinfold.engines.identity.comparison_budget import ComparisonBudget
+from pinfold.engines.identity.weight_checksum import compute_weight_checksum, find_hidden_weight
+from pinfold.engines.identity.weight_tracker import Checksum, WeightTracker
 from pinfold.engines.vllm import fences
 from pinfold.engines.vllm.catalog import Catalog
 from pinfold.engines.vllm.compat import allow_repeated_reset
 from pinfold.engines.vllm.guards import find_objects_under_construction
+from pinfold.engines.vllm.lora import LoraAdapters
 from pinfold.engines.vllm.model import describe_unsupported_vllm, log, require_vllm_attributes
-
-UPDATE_CALLS: Final = (
-    "load_model",
-    "reload_weights",
-    "reset_weights",
-    "start_weight_update",
-    "start_draft_weight_update",
-    "update_weights",
-    "finish_weight_update",
+from pinfold.engines.vllm.worker_calls import (
+    READ_ONLY_CALLS,
+    RELEASE_CALLS,
+    STEP_CALLS,
+    UPDATE_CALLS,
+    is_own_call,
+    name_call,
 )
-"""The methods of a worker that write to its weights."""
-RELEASE_CALLS: Final = ("sleep", "discard")
-"""The methods of a worker that give up the memory of its KV cache."""
+
+
+class _Comparison(Enum):
+    """When the weights' checksum is next compared."""
+
+    NOT_DUE = auto()
+    DUE = auto()
+    """Before the next request, because of a reset or a resume."""
+    AWAITS_RESET = auto()
+    """Only after a reset or a resume. The identity is private until then."""
 
 
 class EngineHooks:
@@ -53,35 +62,50 @@ class EngineHooks:
             "is_scheduler_paused",
             "model_executor.sleeping_tags",
             "model_executor.reset_encoder_cache",
+            "vllm_config.model_config.is_moe",
+            "vllm_config.parallel_config.enable_eplb",
         )
         require_vllm_attributes(scheduler, "get_num_unfinished_requests", "reset_encoder_cache")
         self._core = weakref.proxy(core)
         self._scheduler = weakref.proxy(scheduler)
         self._connector = connector
         self._catalog = catalog
-        self._is_comparison_due = False
+        self._comparison = _Comparison.NOT_DUE
+        self._unknown_call = ""
+        """The last call since the previous request that may have written to the weights."""
+        self._budget = ComparisonBudget()
         self._is_cache_empty = False
         """A reset has emptied vLLM's prefix cache, and no request has run since."""
         self._was_renamed = False
         """The identity has changed since `_drop_leftovers_of_other_weights`."""
         self._call_workers(_prepare_worker)
-        self._tracker = WeightTracker(catalog.identity, self._compute_checksum(), log)
+        self._adapters = LoraAdapters(core.vllm_config, self._call_workers)
+        self._tracker = WeightTracker(
+            catalog.identity, self._compute_checksum(), log, may_name=catalog.knows_model
+        )
         wrap_method(core.model_executor, "collective_rpc", self._on_worker_call)
         wrap_method(core, "resume_scheduler", self._make_comparison_due)  # ends a wake-up too
         wrap_method(connector, "reset_cache", self._make_comparison_due)
         wrap_method(scheduler, "reset_prefix_cache", self._on_reset)
         wrap_method(scheduler, "add_request", self._on_new_request)
         wrap_method(scheduler, "schedule", self._on_schedule)
+        if core.vllm_config.lora_config is not None:
+            wrap_method(connector, "on_new_request", self._attach_adapter)
+            wrap_method(connector, "build_connector_meta", self._load_adapters_of_step)
 
-    def _call_workers(self, function: Callable[[Any], Any]) -> list[Any]:
-        return list(self._core.model_executor.collective_rpc(function))
+    def _call_workers(self, function: Callable[..., Any], *args: Any) -> list[Any]:
+        return list(self._core.model_executor.collective_rpc(function, args=args))
 
-    def _compute_checksum(self) -> str | None:
+    def _compute_checksum(self) -> Checksum | None:
         """Return None if the weights cannot be read."""
         if "weights" in self._core.model_executor.sleeping_tags:
             return None
         checksums = self._call_workers(_checksum_worker)
-        return None if None in checksums else hash_json_value(checksums)
+        if None in checksums:
+            return None
+        gaps = [_describe_experts_gap(self._core.vllm_config), *[each.gap for each in checksums]]
+        value = hash_json_value([each.value for each in checksums])
+        return Checksum(value, gap=next(filter(None, gaps), ""))
 
     @contextmanager
     def _handle_renaming(self) -> Iterator[None]:
@@ -93,22 +117,31 @@ class EngineHooks:
             self._catalog.mark_requests_stale(not self._tracker.has_named_weights)
 
     def _on_worker_call(self, call: Any, method: Any, *args: Any, **kwargs: Any) -> Any:
+        if method in STEP_CALLS or is_own_call(method):
+            return call(method, *args, **kwargs)
+        self._adapters.record_worker_call()
         if method in UPDATE_CALLS:
             # The update may have more steps, so only a later reset or resume may end it.
-            self._is_comparison_due = False
-            with self._handle_renaming():
-                self._tracker.record_update(method)
+            self._await_reset(f"{method} changes the weights; reset the cache afterwards")
+        elif method not in READ_ONLY_CALLS and method not in RELEASE_CALLS:
+            self._unknown_call = name_call(method)
+            self._tracker.record_call()
         # An update can borrow the memory of the KV cache.
         if method in UPDATE_CALLS or method in RELEASE_CALLS:
             call(fences.finish_pending_stores)
         return call(method, *args, **kwargs)
 
+    def _await_reset(self, reason: str) -> None:
+        self._comparison = _Comparison.AWAITS_RESET
+        with self._handle_renaming():
+            self._tracker.record_update(reason)
+
     def _make_comparison_due(self, call: Any, *args: Any, **kwargs: Any) -> Any:
-        self._is_comparison_due = True
+        self._comparison = _Comparison.DUE
         return call(*args, **kwargs)
 
     def _on_reset(self, reset: Any, *args: Any, **kwargs: Any) -> bool:
-        self._is_comparison_due = True
+        self._comparison = _Comparison.DUE
         if not reset(*args, **kwargs):
             return False  # running requests keep their KV, and vLLM will offer it for storing
         self._is_cache_empty = True
@@ -119,42 +152,83 @@ class EngineHooks:
         return True
 
     def _on_new_request(self, add_request: Any, *args: Any, **kwargs: Any) -> Any:
+        self._adapters.refresh()
         # A request's hand-off and lookup start now. During a pause, the update may be yet to come.
         if not self._core.is_scheduler_paused():
             self._settle_identity()
         return add_request(*args, **kwargs)
 
+    def _attach_adapter(self, on_new_request: Any, request: Any) -> Any:
+        if request.lora_request is not None:
+            prompt = self._catalog.get_request_lookup_record(request.request_id)
+            prompt.fingerprint_adapter = partial(self._adapters.fingerprint, request.lora_request)
+        return on_new_request(request)
+
     def _on_schedule(self, schedule: Any, *args: Any, **kwargs: Any) -> Any:
         # An idle or paused engine also steps, to finish its stores.
         if self._scheduler.get_num_unfinished_requests():
+            self._adapters.refresh()
             self._settle_identity()
         output = schedule(*args, **kwargs)
         if output.total_num_scheduled_tokens:
             self._tracker.record_computation()
         return output
 
+    def _load_adapters_of_step(self, build_meta: Any, step: Any) -> Any:
+        """`build_meta` names the chunks that this step has yet to compute."""
+        self._adapters.load_for_step(step, self._scheduler.requests)
+        return build_meta(step)
+
     def _settle_identity(self, *, read_revision: bool = False) -> None:
-        """Draw the consequences of the resets and resumes since the last request."""
-        if self._is_comparison_due:
-            checksum = self._compute_checksum()
-            with self._handle_renaming():
-                if self._is_cache_empty:
-                    self._tracker.record_reset(checksum, read_revision=read_revision)
-                else:
-                    self._tracker.compare_checksum(checksum)
-        if self._is_cache_empty and self._was_renamed:
+        """Draw the consequences of the calls, resets and resumes since the last request."""
+        if self._comparison is _Comparison.DUE:
+            self._compare_checksum(read_revision=read_revision)
+        elif self._unknown_call:
+            self._compare_after_unknown_call()
+        self._unknown_call = ""
+        if self._is_cache_empty and (self._was_renamed or self._adapters.has_kv):
             self._drop_leftovers_of_other_weights()
-        self._is_comparison_due = False
+        if self._comparison is _Comparison.DUE:
+            self._comparison = _Comparison.NOT_DUE
         self._is_cache_empty = False
+
+    def _compare_checksum(self, *, read_revision: bool = False) -> None:
+        checksum = self._compute_checksum()
+        with self._handle_renaming():
+            if self._is_cache_empty:
+                self._tracker.record_reset(checksum, read_revision=read_revision)
+            else:
+                self._tracker.compare_checksum(checksum)
+
+    def _compare_after_unknown_call(self) -> None:
+        if self._comparison is _Comparison.NOT_DUE and self._budget.has_time_left():
+            with self._budget.measure():
+                self._compare_checksum()
+            return
+        # Even a private name must change, because the engine loads its own chunks too.
+        self._await_reset(
+            f"the call {self._unknown_call} may change the weights, and a checksum after each such "
+            "call would take over a tenth of the time; call it less often, and reset the cache"
+        )
 
     def _drop_leftovers_of_other_weights(self) -> None:
         """Drop what can outlive a reset: pending stores, the staging pool and encoder outputs."""
+        comparison = self._comparison
         with allow_repeated_reset(self._connector.connector_scheduler):
             self._connector.reset_cache()
+        self._comparison = comparison  # this reset is not the trainer's, so it ends no update
         self._scheduler.reset_encoder_cache()
         self._core.model_executor.reset_encoder_cache()
         self._catalog.mark_requests_stale(False)
+        self._adapters.record_reset()
         self._was_renamed = False
+
+
+def _describe_experts_gap(config: Any) -> str:
+    parallel = config.parallel_config
+    if config.model_config.is_moe and parallel.data_parallel_size > 1:
+        return "other data-parallel ranks have some of the experts"
+    return "expert load balancing moves the weights" if parallel.enable_eplb else ""
 
 
 def find_starting_scheduler() -> Any:
@@ -185,11 +259,15 @@ def _prepare_worker(worker: Any) -> None:
     fences.check_runner_waits_for_stores(worker.model_runner)
 
 
-def _checksum_worker(worker: Any) -> str | None:
+def _checksum_worker(worker: Any) -> Checksum | None:
     """Runs in each worker. An exception would leave the other workers' responses unread."""
     try:
-        models = worker.get_model(), worker.get_draft_model()
-        return compute_weight_checksum(model for model in models if model is not None)
+        models = [
+            each for each in (worker.get_model(), worker.get_draft_model()) if each is not None
+        ]
+        hidden = find_hidden_weight(models)
+        gap = hidden and f"a kernel hides the weights of {hidden}"
+        return Checksum(compute_weight_checksum(models), gap)
     except Exception:  # noqa: BLE001  # an unknown checksum makes the identity private
         log.exception("pinfold: cannot compute a checksum of the weights")
         return None

@@ -24,7 +24,6 @@ from pinfold.engines.identity import (
     Weights,
     check_version,
     extract_model_config_fields,
-    find_cached_hub_commit,
     hash_json_value,
     identify_model_weights,
 )
@@ -32,11 +31,7 @@ from pinfold.engines.identity.resolved import choose_config, list_quantized_type
 from pinfold.engines.versions import describe_unsupported, read_identity_fields, require_attributes
 from pinfold.engines.vllm import compat
 from pinfold.engines.vllm.loaders import respell_loader_flags
-from pinfold.engines.vllm.settings import (
-    SETTINGS,
-    read_changed_lora_settings,
-    read_changed_settings,
-)
+from pinfold.engines.vllm.settings import SETTINGS, read_changed_settings
 from pinfold.engines.vllm.shards import has_context_parallelism, has_draft_model
 from pinfold.engines.vllm.survey import Survey
 from pinfold.engines.vllm.tested import TESTED
@@ -90,23 +85,16 @@ def build_tier_identity(
 ) -> Identity:
     """Return the identity of a tier that is configured through `secondary_tiers`.
 
-    Such a tier knows only the model's path, but must keep sharing even if it cannot identify the
-    weights.
+    Such a tier knows only the model's path, so it shares only under a `revision`.
     """
     if revision_file:
         raise ValueError("pinfold: the option revision_file requires PinfoldConnector")
 
     def identify_weights() -> Weights:
-        log.warning(
-            "pinfold: a secondary tier cannot identify the weights, overrides or LoRA adapters "
-            "of %s, and may load another model's KV; use PinfoldConnector, or set the option "
-            "revision",
-            path,
+        raise Unidentified(
+            f"a secondary tier, unlike PinfoldConnector, sees only the path {path}, and not its "
+            "hub revision, overrides or quantization"
         )
-        try:
-            return Weights(path, identify_model_weights(path, log=log).revision)
-        except Unidentified:
-            return Weights(path, "unidentified")
 
     return Identity(model or path, layout, identify_weights, revision=revision, log=log)
 
@@ -158,7 +146,6 @@ def build_engine_identity(
         lambda: _identify_weights(config, target, load),
         revision=revision,
         revision_file=revision_file,
-        loaded_ns=_engine_start_ns(config),
         dummy=load.load_format == "dummy",
         log=log,
     )
@@ -345,47 +332,3 @@ def _collect_draft_model_identity_fields(config: Any) -> dict[str, Any] | None:
             )
             parts["weights"] = uuid4().hex
     return parts
-
-
-class LoraAdapterRegistry:
-    """A registry that identifies LoRA adapters by content.
-
-    vLLM caches an adapter by ID and its KV by name and path, and does not notify a connector when
-    it reads the files. The content is therefore certain only if the files have not changed since
-    the engine started.
-    """
-
-    def __init__(self, config: Any) -> None:
-        self._started_ns = _engine_start_ns(config)
-        self._settings = _read_fields(
-            config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
-        )
-        self._settings |= read_changed_lora_settings(config)
-        self._paths: dict[int, str] = {}
-        self._weights_by_path: dict[str, Weights] = {}
-        self._uncertain: set[str] = set()
-
-    def fingerprint(self, lora: Any) -> str | None:
-        """Return a hash of the adapter's content, or None if its requests must bypass pinfold."""
-        path = lora.lora_path
-        if path in self._uncertain:
-            return None
-        try:
-            weights = identify_model_weights(
-                path,
-                find_cached_hub_commit(path, file="adapter_config.json"),
-                loaded_ns=self._started_ns,
-                log=log,
-            )
-            first_path = self._paths.setdefault(lora.lora_int_id, path)
-            if first_path == path and self._weights_by_path.setdefault(path, weights) == weights:
-                return hash_json_value([weights, self._settings, lora.is_3d_lora_weight])
-            reason = "its ID or name was used for other weights before"
-        except Unidentified as error:
-            first_path = self._paths.setdefault(lora.lora_int_id, path)
-            reason = str(error)
-        self._uncertain |= {first_path, path}
-        log.warning(
-            "pinfold: not caching requests with the LoRA adapter %s: %s", lora.lora_name, reason
-        )
-        return None

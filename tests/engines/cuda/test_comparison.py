@@ -19,7 +19,9 @@ def make_concurrent(first_token=1, first=-0.5, second=-3.0, cached=0):
     return [EXAMPLE.Completion(1.0, cached, [first_token], [top])]
 
 
-def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, **concurrent):
+def make_samples(
+    stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, checksums=("a", "a"), **concurrent
+):
     """Rounding gives the engine without pinfold other tokens from its own cache."""
     single = {
         "computed": [EXAMPLE.Completion(1.0, 0, [1, 2])] * 2,
@@ -34,7 +36,8 @@ def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, **con
         "computed and stored": make_concurrent(second=second),
         "pinfold": make_concurrent(**{"cached": concurrent.pop("hit", 512)} | concurrent),
     }
-    return single, together, {"pinfold": EXAMPLE.Usage(workers_cpu_s=2.0, elapsed_s=1.0)}
+    usage = {"pinfold": EXAMPLE.Usage(workers_cpu_s=2.0, elapsed_s=1.0)}
+    return single, together, usage, list(map(set, checksums))
 
 
 @pytest.mark.parametrize(
@@ -50,6 +53,8 @@ def make_samples(stored=(1, 2), loaded=(1, 3), cached=512, own_cached=512, **con
         ({"first_token": 2}, False, 1),
         ({"first_token": 2, "second": -0.51}, True, 0),
         ({"hit": 0}, True, 1),
+        ({"checksums": ("a", "b")}, True, 1),
+        ({"checksums": ("", "")}, True, 1),
     ],
 )
 def test_comparison_fails_on_wrong_tokens_or_a_miss(

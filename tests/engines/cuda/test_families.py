@@ -48,6 +48,7 @@ def test_family_hits_as_the_guide_says(large_cluster, tmp_path, name):
     planned_bytes = count_prompt_bytes(model, PROMPT_TOKENS, dtype, mtp=has_mtp)
     assert planned_bytes == pytest.approx(stored_bytes, rel=0.01), "`pinfold plan` is wrong"
     assert not re.search(r"pinfold: .* at 0x", log), "an address would split the cache"
+    assert re.search(r"pinfold: checksum of the weights: \w+ \(complete\)", log)
     assert cached == read_cached_tokens_from_guide(name)
 
 

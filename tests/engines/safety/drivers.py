@@ -23,6 +23,7 @@ from tests.support.waiting import wait_until
 ALL = 512
 """The tokens in a prompt's complete chunks, with every adapter."""
 PROMPTS = (make_prompt(seed, ALL + 4) for seed in count())
+REVISIONS = count()
 
 
 def are_equal(answer, other):
@@ -172,12 +173,13 @@ class SGLang(Driver):
         else:
             flags.remove("--skip-tokenizer-init")
             flags.append("--enable-multimodal")
-        extras = []
-        for file in (folder / "one.revision", folder / "other.revision"):
-            file.write_text("initial")
-            extras.append({"endpoint": endpoint, "model": "policy", "revision_file": str(file)})
+        files = folder / "one.revision", folder / "other.revision"
+        extras = [{"endpoint": endpoint, "model": "policy", "revision_file": str(f)} for f in files]
         with test_sglang_engine.start_engines(model, endpoint, folder, flags, extras) as engines:
-            yield [cls(each, lora, extra) for each, extra in zip(engines, extras, strict=True)]
+            pair = [cls(each, lora, extra) for each, extra in zip(engines, extras, strict=True)]
+            for server in pair:
+                server.pair = pair
+            yield pair
 
     def ask(self, prompt, salt=None, with_lora=False, image=None):
         request = {"input_ids": prompt}
@@ -202,9 +204,12 @@ class SGLang(Driver):
         assert self.engine.call("update_weights_from_disk", str(model))
 
     def restore_weights(self, model):
-        self.flush()
-        self.update_weights(model)
-        self.name_weights("initial")
+        """A server uses a name for only one update, so its peer is updated with it."""
+        revision = f"initial-{next(REVISIONS)}"
+        for server in self.pair:
+            server.flush()
+            server.update_weights(model)
+            server.name_weights(revision)
 
     def reload_lora(self):
         assert self.engine.call("unload_lora_adapter", "adapter")

@@ -96,6 +96,23 @@ def test_second_update_ends_the_private_identity(engines, initial, trained):
         assert one.check(prompt) == 0
 
 
+def test_server_takes_a_name_only_after_its_own_update(engines, initial, trained):
+    one, other = engines
+    one.update_weights(trained)
+    one.name_weights("step-1")
+    other.name_weights("step-1")
+    assert count_shared_tokens(one, other) == (0, 0)
+    fail_to_update_from_ipc(other.engine, trained)
+    other.name_weights("step-1")
+    assert count_shared_tokens(one, other) == (0, 0)
+    other.update_weights(trained)
+    other.name_weights("step-1")
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+    other.update_weights(initial)
+    other.name_weights("step-1")
+    assert count_shared_tokens(one, other) == (0, 0)
+
+
 def test_calls_that_keep_the_weights_keep_sharing(engines):
     one, other = engines
     assert one.engine.post("check_weights", "CheckWeightsReqInput", action="snapshot")

@@ -1,0 +1,153 @@
+"""The scheduler's knowledge of LoRA adapters: with which content each request is computed.
+
+vLLM's workers keep an adapter by its ID, and read its files when a step first needs it. The
+scheduler names that step's chunks before it runs. It therefore makes the workers read the adapter
+first, and they report what they have read (`lora_reads.py`).
+
+vLLM keeps KV by the adapter's name and path, and offers its own hits for storing. So a name and a
+path that have had two contents bypass pinfold until vLLM's cache is reset.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from pinfold.engines.identity import hash_json_value
+from pinfold.engines.versions import read_identity_fields
+from pinfold.engines.vllm.lora_reads import Content, identify_files, load_and_report, watch_reads
+from pinfold.engines.vllm.model import ENGINE, log
+from pinfold.engines.vllm.settings import read_changed_lora_settings
+from pinfold.engines.vllm.tested import TESTED
+
+FAILED: Final = Content.unknown("it failed to load")
+DIFFERING: Final = Content.unknown("the workers have read different files")
+ON_HUB: Final = Content.unknown("the hub may have a newer commit")
+MIXED: Final = Content.unknown(
+    "its name and path have had other weights, whose KV vLLM may still hold; reset the prefix "
+    "cache, or give each version its own path"
+)
+
+
+class LoraAdapters:
+    """Identifies the adapters of one engine. `call_workers` runs a function in each worker."""
+
+    def __init__(self, config: Any, call_workers: Callable[..., list[Any]]) -> None:
+        self._call_workers = call_workers
+        self._is_enabled = config.lora_config is not None
+        self._settings = read_identity_fields(
+            ENGINE,
+            config.lora_config,
+            "lora_dtype",
+            "target_modules",
+            "enable_tower_connector_lora",
+            tested=TESTED,
+        )
+        self._settings |= read_changed_lora_settings(config)
+        self._loaded: dict[int, Content] = {}
+        """What the workers hold, by ID."""
+        self._is_outdated = False
+        """A call may have changed what the workers hold."""
+        self._on_disk: dict[tuple[str, bool], Content] = {}
+        """What they would read, by path and layout. It is kept until the next step or request."""
+        self._in_cache: dict[tuple[str, str], Content] = {}
+        """The content whose KV vLLM may hold, by name and path."""
+        self._fingerprints: dict[Content, str] = {}
+        if self._is_enabled:
+            call_workers(watch_reads)
+
+    @property
+    def has_kv(self) -> bool:
+        """Whether any adapter was used since `record_reset`."""
+        return bool(self._in_cache)
+
+    def record_reset(self) -> None:
+        """Note that vLLM holds no KV any more."""
+        self._in_cache.clear()
+        self._fingerprints.clear()
+
+    def record_worker_call(self) -> None:
+        """Note a call that may load or remove adapters, as `add_lora` and weight updates do."""
+        self._is_outdated = self._is_enabled
+
+    def refresh(self) -> None:
+        """Call before a request arrives, and before a step is scheduled."""
+        self._on_disk.clear()
+        if self._is_outdated:
+            self._load([])
+
+    def fingerprint(self, lora: Any) -> str | None:
+        """Return a hash of a request's adapter, or None if the request must bypass pinfold."""
+        content = None if lora.load_inplace else self._loaded.get(lora.lora_int_id)
+        if content is None:
+            content = self._predict_content(lora)
+        # A request that loads KV leaves it in vLLM's cache, even if it never runs.
+        if content.weights is None or not self._record_use(lora, content):
+            return None
+        if content not in self._fingerprints:
+            parts = [content.weights, self._settings, content.is_3d]
+            self._fingerprints[content] = hash_json_value(parts)
+        return self._fingerprints[content]
+
+    def load_for_step(self, step: Any, requests: Mapping[str, Any]) -> None:
+        """Make the workers read now what they would read in this step."""
+        scheduled = [requests[each].lora_request for each in step.num_scheduled_tokens]
+        loras = [each for each in scheduled if each is not None]
+        replacing = [
+            each
+            for each in step.scheduled_new_reqs
+            if each.lora_request is not None and each.lora_request.load_inplace
+        ]
+        if replacing or any(each.lora_int_id not in self._loaded for each in loras):
+            loads = {each.lora_int_id: replace(each, load_inplace=False) for each in loras}
+            loads |= {each.lora_request.lora_int_id: each.lora_request for each in replacing}
+            # The loaded ones come first, which keeps the others from evicting them.
+            order = sorted(loads, key=lambda number: number not in self._loaded)
+            self._load([loads[number] for number in order])
+        for each in replacing:
+            # With the flag, the workers would read the files again in each of the request's steps.
+            if each.lora_request.lora_int_id in self._loaded:
+                each.lora_request = replace(each.lora_request, load_inplace=False)
+        for lora in loras:
+            self._record_use(lora, self._loaded.get(lora.lora_int_id, FAILED))
+
+    def _load(self, loras: list[Any]) -> None:
+        first, *others = self._call_workers(load_and_report, loras)
+        self._loaded = {
+            number: content if all(each.get(number) == content for each in others) else DIFFERING
+            for number, content in first.items()
+        }
+        self._is_outdated = False
+
+    def _predict_content(self, lora: Any) -> Content:
+        """Return what the workers would read, so that an adapter's first request can hit."""
+        key = lora.lora_path, lora.is_3d_lora_weight
+        content = self._on_disk.get(key)
+        if content is None:
+            is_offline = import_module("huggingface_hub").is_offline_mode()
+            # Unlike `Path`, this raises for no path that a request can name.
+            is_local = os.path.exists(os.path.expanduser(lora.lora_path))
+            content = identify_files(lora) if is_local or is_offline else ON_HUB
+            self._on_disk[key] = content
+        return content
+
+    def _record_use(self, lora: Any, content: Content) -> bool:
+        """Return whether all of vLLM's KV under this name and path is of that content."""
+        key = lora.lora_name, lora.lora_path
+        earlier = self._in_cache.get(key)
+        if earlier is not None and earlier.weights is None:
+            return False
+        if earlier not in (None, content):
+            content = MIXED
+        self._in_cache[key] = content
+        if content.weights is None:
+            log.warning(
+                "pinfold: not caching requests with the LoRA adapter %s: %s",
+                lora.lora_name,
+                content.problem,
+            )
+        return content.weights is not None
