@@ -234,9 +234,10 @@ def test_weights_that_a_kernel_has_taken_over_are_found():
     assert not find(weight=empty, cpu_linear=1)
     assert not find(torch.nn.Module, quant_method=1, weight_loader=1)
     assert not find(bias=full)
+    assert not find(weight=torch.ones(2), quant_method=1)
     assert find(weight=empty) == "layer"
     assert find(w13_weight=full, w2_weight_packed=empty)
-    assert find(w13_weight=torch.ones(2), w13_bias=full, quant_method=1)
+    assert find(w13_weight=object(), w13_bias=full, quant_method=1)
     assert find(scale=torch.nn.Parameter(torch.ones(1, device="meta")))
 
 
@@ -249,11 +250,16 @@ def test_checksum_sees_every_byte_of_every_weight(monkeypatch):
     model.transposed = torch.nn.Parameter(torch.zeros(30)[5:29].view(4, 6).t())
     model.register_buffer("scale", torch.ones(()))
     model.register_buffer("workspace", torch.zeros(3), persistent=False)
+    model.fused = type("Fused", (torch.nn.Module,), {"weight_loader": 1, "quant_method": 1})()
+    model.fused.weight = torch.zeros(2)
+    model.fused.scratch = torch.zeros(2)
+    model.cached_weight = torch.zeros(2)
     seen = [weight_checksum.compute_weight_checksum([model])]
-    model.workspace += 1
+    for other in (model.workspace, model.fused.scratch, model.cached_weight):
+        other.add_(1)
     assert [weight_checksum.compute_weight_checksum([model])] == seen
-    for weight in (*model.parameters(), model.scale):
+    for weight in (*model.parameters(), model.scale, model.fused.weight):
         for position in torch.ones_like(weight).nonzero().tolist():
             weight.data[tuple(position)] += 1
             seen.append(weight_checksum.compute_weight_checksum([model]))
-    assert len(set(seen)) == 1 + 24 + 12 + 4 + 1
+    assert len(set(seen)) == 1 + 24 + 12 + 4 + 1 + 2

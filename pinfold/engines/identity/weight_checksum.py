@@ -57,10 +57,25 @@ def _hides_weight(module: Any) -> bool:
     if _is_probed(module):
         return False
     matrices = [each for name, each in parameters.items() if MATRIX_NAME.fullmatch(name)]
+    matrices += _list_unregistered_matrices(module)
     if not matrices:
-        # vLLM's linear layers, embeddings and experts have both. A LoRA wrapper only forwards them.
-        return hasattr(module, "quant_method") and hasattr(type(module), "weight_loader")
+        return _needs_matrix(module)
     return not all(list(_list_plain_tensors(each)) for each in matrices)
+
+
+def _needs_matrix(module: Any) -> bool:
+    """vLLM's linear layers, embeddings and experts have both. A LoRA wrapper only forwards them."""
+    return hasattr(module, "quant_method") and hasattr(type(module), "weight_loader")
+
+
+def _list_unregistered_matrices(module: Any) -> list[Any]:
+    """A fused layer can keep its matrix in a plain attribute, as DeepSeek's indexer does."""
+    attributes = vars(module).items() if _needs_matrix(module) else ()
+    return [
+        each
+        for name, each in attributes
+        if MATRIX_NAME.fullmatch(name) and isinstance(each, torch.Tensor)
+    ]
 
 
 def _is_probed(module: Any) -> bool:
@@ -70,6 +85,7 @@ def _is_probed(module: Any) -> bool:
 
 def _list_weights(module: Any) -> Iterator[Any]:
     yield from module.parameters(recurse=False)
+    yield from _list_unregistered_matrices(module)
     # The other buffers are tables and workspaces, which change without an update.
     for name, buffer in module.named_buffers(recurse=False):
         if name not in module._non_persistent_buffers_set:
