@@ -232,6 +232,7 @@ def test_weights_that_a_kernel_has_taken_over_are_found():
     empty = torch.nn.Parameter(torch.empty(0))
     assert not find(weight=full, weight_g_idx=empty, quant_method=1)
     assert not find(weight=empty, cpu_linear=1)
+    assert find(weight=full, w2_weight=empty, cpu_linear=1)
     assert not find(torch.nn.Module, quant_method=1, weight_loader=1)
     assert not find(bias=full)
     assert not find(weight=torch.ones(2), quant_method=1)
