@@ -79,15 +79,6 @@ CASES = (
     Case("Half hits", 0.85, uncached_max=1.07, fault="hung node"),
     Case("Long hits", 2, uncached_max=1.05, fault="hung node"),
 )
-LONG_QUEUES = (
-    "Short hits, 85%",
-    "Short hits, a batch",
-    "Half hits, a batch",
-    "Short hits, 85%, slow link",
-    "Long hits, 200%, slow link",
-)
-"""Release 0.10 reads these whole queues more often, which lets more short requests go first."""
-LONG_QUEUE_PRICE_MAX = 1.2
 PUBLISHED = (
     "Half hits, 85%",
     "Long hits, 400%",
@@ -121,8 +112,6 @@ def measure_times(probe: Probe, system: str, case: Case, *, admits_during_steps:
 def list_failures(case: Case, result: Result) -> list[str]:
     """Where most requests hit, misses may pay for the hits' gain, so only the mean has a bound."""
     release_max = {"All": 1.05 if case.fault else 1.03, END: 1.02}
-    if VERSION == "0.10" and case.name in LONG_QUEUES:
-        release_max["All"] = LONG_QUEUE_PRICE_MAX
     uncached_max = {"All": case.uncached_max}
     if case.mix == "Short hits":
         release_max |= {"2k miss": 1.1, "32k miss": 1.1}

@@ -228,8 +228,7 @@ def test_busy_engine_benchmark_fails_below_each_bound(miss) -> None:
         *[("uncached", column) for column in ("All", "4k hit")],
     ],
 )
-def test_queue_benchmark_fails_above_each_bound(baseline, column, monkeypatch) -> None:
-    monkeypatch.setattr(vllm_queue, "LONG_QUEUES", ())
+def test_queue_benchmark_fails_above_each_bound(baseline, column) -> None:
     [case] = [each for each in vllm_queue.CASES if each.hit_uncached_max]
     ours = dict.fromkeys([*vllm_queue.COLUMNS, vllm_queue.END], 1.0)
     result = vllm_queue.Result(ours, ours, uncached=dict.fromkeys(ours, 2.0), offloading=ours)
