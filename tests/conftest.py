@@ -47,7 +47,7 @@ settings.load_profile("ci")
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("pinfold")
     group.addoption(
-        "--record", action="store_true", help="rewrite the transcripts in tests/scenarios"
+        "--record", action="store_true", help="rewrite recorded results, such as tests/scenarios"
     )
     group.addoption(
         "--mutant",

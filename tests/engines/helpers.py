@@ -151,6 +151,28 @@ def make_model(folder, seed=7, family="Llama", recurrent_gain=1, **overrides):
     return folder
 
 
+def make_llama_4(folder):
+    """Save a random Llama 4, in which every second layer has an attention temperature."""
+    import transformers
+
+    config = transformers.Llama4TextConfig(
+        hidden_size=128,
+        intermediate_size_mlp=128,
+        num_attention_heads=2,
+        num_key_value_heads=1,
+        head_dim=64,
+        vocab_size=1_000,
+        num_hidden_layers=4,
+        interleave_moe_layer_step=0,
+        moe_layers=[],
+        no_rope_layer_interval=2,
+        floor_scale=128,
+        pad_token_id=0,
+    )
+    transformers.Llama4ForCausalLM(config).save_pretrained(folder)
+    return folder
+
+
 def make_tokenizer(*more_words):
     """Return a tokenizer with the words w0 to w999."""
     import tokenizers

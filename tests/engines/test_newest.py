@@ -50,7 +50,7 @@ VLLM_MODELS = [
     PATHS,
     SEED.format(57),  # recurrent layers
     SEED.format(76),  # images
-    "test_vllm_identity.py::test_chunks_of_release_0_6_hit_unless_they_may_be_wrong",
+    "keys/test_vllm_released_keys.py",
     "test_vllm_nixl.py",
     "test_vllm_resolved.py",
     "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
@@ -64,7 +64,8 @@ SGLANG = [
     "test_sglang_windows.py",
 ]
 SGLANG_ENGINES = [
-    "test_sglang_engine.py::test_identity_of_release_0_7_stays_unless_the_worker_differs",
+    "keys/test_sglang_released_keys.py",
+    "test_sglang_engine.py::test_engines_share_unless_the_worker_differs",
     "test_sglang_settings.py",
     "test_sglang_engine.py::test_engines_share_cached_prompts_across_a_node_restart",
     "safety/test_all_adapters.py::test_only_equal_lora_adapters_share[sglang]",

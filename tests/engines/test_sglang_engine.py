@@ -13,10 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from pinfold import connect
-from tests.compatibility.releases import extract_release
 from tests.engines.forked import EngineProxy, make_prompt
 from tests.engines.helpers import SLOW, list_run_lengths, read_command_from_docs, require_engine
-from tests.engines.patches import change_sglang_worker, hold_first_sglang_load, use_adapters_of
+from tests.engines.patches import change_sglang_worker, hold_first_sglang_load
 from tests.engines.sharing import check_engines_share_cache, run_process
 from tests.engines.test_sglang import storage_factory, stub_imports_fixture  # noqa: F401  fixtures
 from tests.support.waiting import wait_until
@@ -85,20 +84,19 @@ def test_engines_share_cached_prompts_across_a_node_restart(cluster, model, tmp_
 
 
 @SLOW
-def test_identity_of_release_0_7_stays_unless_the_worker_differs(cluster, model, tmp_path):
+def test_engines_share_unless_the_worker_differs(cluster, model, tmp_path):
     import torch
 
     patches = {
-        0: partial(use_adapters_of, extract_release("8d59bed", tmp_path)),
         2: partial(change_sglang_worker, {"model_config.hf_config.rms_norm_eps": 0.1}),
         3: partial(change_sglang_worker, {"kv_cache_dtype": torch.float8_e4m3fnuz}),
     }
     prompts = [make_prompt(1, 516)]
     started = start_engines(model, cluster.endpoint, tmp_path, extras=[{}] * 4, patches=patches)
-    with started as (released, current, *changed), connect(cluster.endpoint) as cache:
-        [(_, tokens)] = released.generate(prompts)
+    with started as (first, equal, *changed), connect(cluster.endpoint) as cache:
+        [(_, tokens)] = first.generate(prompts)
         wait_until(lambda: sum(list_run_lengths(cache)) == 8, "all pages are stored", wait_s=120)
-        assert current.generate(prompts) == [(512, tokens)]
+        assert equal.generate(prompts) == [(512, tokens)]
         for engine in changed:
             assert engine.generate(prompts) == [(0, tokens)]
 

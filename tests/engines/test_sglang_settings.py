@@ -2,18 +2,11 @@
 
 import json
 import logging
-import sys
-import time
-from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
 
-import pinfold.engines
-from pinfold.moved import MOVED
-from tests.compatibility.releases import COMMITS, extract_release
 from tests.engines.helpers import make_model, require_engine
-from tests.engines.patches import use_adapters_of
 from tests.engines.test_sglang import (  # noqa: F401  fixtures
     KEYS,
     PAGES,
@@ -254,64 +247,3 @@ def test_unclassified_settings_split_servers_and_no_secret_is_logged(start, capl
             assert read_last_settings(caplog)[logged].startswith("hash:")
             store_pages(storage)
     assert "hunter" not in caplog.text
-
-
-@contextmanager
-def use_release(tree):
-    """Make SGLang load the adapter of an earlier release, from `tree`."""
-    current = [name for name in sys.modules if name.startswith("pinfold.engines.")]
-    with (
-        patch.dict(sys.modules),
-        patch.dict(MOVED),
-        patch.dict(vars(pinfold.engines), __path__=[]),
-    ):
-        for name in current:
-            del sys.modules[name]
-        use_adapters_of(tree, None)
-        with (
-            patch("pinfold.engines.sglang_hooks.follow_weights"),  # its hooks cannot be removed
-            patch("pinfold.engines.sglang_identity._process_start_ns", time.time_ns),  # noqa: TID251
-        ):
-            yield
-        assert sys.modules["pinfold.engines.sglang_identity"].__file__.startswith(tree)
-
-
-def test_only_plain_servers_keep_the_identity_of_release_0_6(start, tmp_path):
-    kept = [
-        ("plain", {}),
-        ("plain", {"resolved": {"quantize_and_serve": True}}),
-        ("plain", {"resolved": {"speculative_algorithm": "NGRAM"}}),
-        ("mla", {"place": {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}}),
-        ("moe", {}),  # SGLang turns TF32 on for it
-        ("quantized", {}),
-    ]
-    cold = [
-        ("recurrent", {}),
-        ("sparse", {}),
-        ("compressed", {}),
-        ("draft", {}),
-        ("context parallel", {}),
-        ("mla", {"place": {"is_mla_model": True, "tp_size": 2, "dcp_size": 2}}),
-    ]
-
-    def read_names():
-        return [start(kind, **change).identity.name for kind, change in kept + cold]
-
-    names = read_names()
-    with use_release(extract_release(COMMITS["0.6"], tmp_path)):
-        old_names = read_names()
-    assert names[: len(kept)] == old_names[: len(kept)]
-    assert not set(names[len(kept) :]) & set(old_names)
-    assert not any("private" in revision for _, revision in names + old_names)
-
-
-def test_only_quantized_kv_loses_the_identity_of_release_0_7(start, servers, tmp_path):
-    def read_names():
-        names = {kind: start(kind).identity.name for kind in servers}
-        return names | {"fp8": start("plain", **FP8).identity.name}
-
-    names = read_names()
-    with use_release(extract_release("8d59bed", tmp_path)):
-        old_names = read_names()
-    cold = {kind for kind in names if names[kind] != old_names[kind]}
-    assert cold == {"compressed", "fp8", "sparse"}

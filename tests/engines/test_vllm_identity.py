@@ -1,18 +1,15 @@
 """Tests of which whole vLLM engines share KV. Every output is compared with an uncached run."""
 
 import shutil
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.compatibility.releases import extract_release
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, list_run_lengths, make_lora, make_model, require_engine
-from tests.engines.patches import use_adapters_of
-from tests.engines.variations import LAYOUTS, YARN
+from tests.engines.variations import YARN
 from tests.support.waiting import wait_until
 
 pytestmark = require_engine("vllm")
@@ -131,32 +128,6 @@ def engine_pair_runner(tmp_path_factory):
 @pytest.mark.parametrize(("first", "change", "cached"), TABLE)
 def test_only_equivalent_vllm_engines_share_kv(engine_pair_runner, first, change, cached):
     assert engine_pair_runner(first, change) == cached
-
-
-@pytest.mark.parametrize(
-    ("shape", "options", "cached"),
-    [
-        pytest.param({}, {}, ALL, id="full attention"),
-        pytest.param(GEMMA, {}, ALL, id="sliding window", marks=SLOW),
-        pytest.param(
-            {"num_key_value_heads": 1}, LAYOUTS["tensor parallel"], ALL, id="one head", marks=SLOW
-        ),
-        pytest.param({"family": "Qwen3Next"}, HALF, 0, id="recurrent", marks=SLOW),
-    ],
-)
-def test_chunks_of_release_0_6_hit_unless_they_may_be_wrong(
-    cluster, tmp_path, shape, options, cached
-):
-    model = make_model(tmp_path / "model", **shape)
-    extract_release("d1c0b22", tmp_path)
-    released = [partial(use_adapters_of, tmp_path)]
-    with start_engine(model, cluster.endpoint, patches=released, **options) as llm:
-        llm.ask(PROMPT)
-        assert "KV cache layers" not in llm.read_log(), "this must be the old adapter"
-    with connect(cluster.endpoint) as cache:
-        assert list_run_lengths(cache)
-    with start_engine(model, cluster.endpoint, **options) as llm:
-        assert llm.check(PROMPT) == cached
 
 
 def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path):

@@ -6,10 +6,16 @@ from functools import partial
 
 import pytest
 
-from tests.compatibility.releases import extract_release
 from tests.engines.forked import make_prompt, start_engine
-from tests.engines.helpers import ALWAYS_LOAD, SLOW, make_engine_config, make_model, require_engine
-from tests.engines.patches import change_config_in_workers, report_device, use_adapters_of
+from tests.engines.helpers import (
+    ALWAYS_LOAD,
+    SLOW,
+    make_engine_config,
+    make_llama_4,
+    make_model,
+    require_engine,
+)
+from tests.engines.patches import change_config_in_workers, report_device
 from tests.engines.test_vllm_identity import FP8
 from tests.engines.variations import LAYOUTS, MULTIPROCESS
 
@@ -90,11 +96,6 @@ def test_fitted_length_does_not_pass_for_short_longrope(model, tmp_path):
         assert (name_config(fitted) == name_engine(model, max_model_len=length)) == is_shared
 
 
-@pytest.fixture(scope="module")
-def release_0_7(tmp_path_factory):
-    return partial(use_adapters_of, extract_release("8d59bed", tmp_path_factory.mktemp("release")))
-
-
 @pytest.fixture
 def count_hit(cluster):
     """Starts an engine, and returns the cached tokens of a prompt, which it then stores."""
@@ -107,26 +108,6 @@ def count_hit(cluster):
             return cached
 
     return run_engine
-
-
-@SLOW
-@pytest.mark.parametrize(
-    ("family", "flags"),
-    [("Llama", {}), ("Llama", LAYOUTS["tensor parallel"]), ("Qwen2", MULTIPROCESS)],
-    ids=["one process", "two ranks", "derived fields"],
-)
-def test_plain_model_hits_the_chunks_of_release_0_7(
-    count_hit, release_0_7, tmp_path, family, flags
-):
-    model = make_model(tmp_path / "model", family=family)
-    assert count_hit(model, release_0_7, **flags) == 0
-    assert count_hit(model, **flags) == ALL
-
-
-@SLOW
-def test_plain_model_hits_the_chunks_of_release_0_8(count_hit, model, tmp_path):
-    assert count_hit(model, partial(use_adapters_of, extract_release("5c4f2cc", tmp_path))) == 0
-    assert count_hit(model) == ALL
 
 
 @SLOW
@@ -149,26 +130,9 @@ def test_config_that_a_worker_changes_splits_engines(count_hit, model):
 
 
 @SLOW
-def test_llama_4_shares_only_with_an_equal_temperature(count_hit, release_0_7, tmp_path):
-    import transformers
-
-    config = transformers.Llama4TextConfig(
-        hidden_size=128,
-        intermediate_size_mlp=128,
-        num_attention_heads=2,
-        num_key_value_heads=1,
-        head_dim=64,
-        vocab_size=1_000,
-        num_hidden_layers=4,
-        interleave_moe_layer_step=0,
-        moe_layers=[],
-        no_rope_layer_interval=2,
-        floor_scale=128,
-        pad_token_id=0,
-    )
-    transformers.Llama4ForCausalLM(config).save_pretrained(tmp_path / "model")
-    run = partial(count_hit, tmp_path / "model", kv_cache_memory_bytes=200 << 20, **MULTIPROCESS)
-    assert run(release_0_7, max_model_len=32_000) == 0
+def test_llama_4_shares_only_with_an_equal_temperature(count_hit, tmp_path):
+    model = make_llama_4(tmp_path / "model")
+    run = partial(count_hit, model, kv_cache_memory_bytes=200 << 20, **MULTIPROCESS)
     assert run(max_model_len=65_536) == 0
     turned_on = {"attn_temperature_tuning": True}
     assert run(max_model_len=32_000, override_generation_config=turned_on) == ALL
@@ -177,9 +141,8 @@ def test_llama_4_shares_only_with_an_equal_temperature(count_hit, release_0_7, t
 
 @SLOW
 @FP8
-def test_quantized_kv_is_shared_only_on_equal_devices(count_hit, release_0_7, model):
+def test_quantized_kv_is_shared_only_on_equal_devices(count_hit, model):
     run = partial(count_hit, model, dtype="bfloat16", kv_cache_dtype="fp8")
-    assert run(release_0_7) == 0
     assert run() == 0
     assert run(partial(report_device, "cpu", "float8_e4m3fnuz")) == 0
     assert run(partial(report_device, "other", "float8_e4m3fn")) == 0

@@ -1,0 +1,27 @@
+"""LMCache's adapter stores chunks under the keys that the releases used."""
+
+from contextlib import closing
+from importlib import metadata
+
+import pytest
+
+from tests.engines.helpers import require_engine
+from tests.engines.keys.recorded import RecordedKeys, list_stored_keys
+from tests.engines.test_lmcache_adapter import make_random_lmcache_memory_objects, store_chunks
+
+pytestmark = require_engine("lmcache")
+CASES = {"revision": {}, "revision and layout": {"layout": "fp8 of bfloat16"}}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_keys_equal_the_released_ones(cluster, record, case):
+    from lmcache.v1.distributed.api import ObjectKey
+
+    from pinfold.engines.lmcache import PinfoldL2Adapter
+
+    recorded = RecordedKeys("lmcache", metadata.version("lmcache"), record=record)
+    chunks = [ObjectKey(b"a" * 32, "model", 0), ObjectKey(b"b" * 32, "model", 1, 2, "salt")]
+    options = {"endpoint": cluster.endpoint, "revision": "v1"} | CASES[case]
+    with closing(PinfoldL2Adapter(options)) as adapter:
+        store_chunks(adapter, chunks, make_random_lmcache_memory_objects(2))
+    recorded.check(case, list_stored_keys(cluster.endpoint))
