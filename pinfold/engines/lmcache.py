@@ -5,26 +5,30 @@
         "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
 
 LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its
-eviction thread blocks in this adapter. See `docs/engines/others.md`.
+eviction thread and its clears block in this adapter. See `docs/engines/others.md`.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import fields
-from functools import partial
+from functools import cache, partial, wraps
+from inspect import unwrap
 from itertools import count
 from threading import Lock
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
 
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_options_are_strings, check_version, hash_json_value
 from pinfold.engines.inventory import Entry, Inventory
-from pinfold.engines.versions import explain_import_errors, require_attributes
+from pinfold.engines.versions import describe_unsupported, explain_import_errors, require_attributes
+from pinfold.system.clock import monotonic
 
 TESTED: Final = ("0.5.7.post1",)
 
@@ -35,7 +39,10 @@ with explain_import_errors("LMCache", "lmcache", TESTED):
     from lmcache.utils import get_size_bytes
     from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
     from lmcache.v1.distributed.internal_api import L2StoreResult
+    from lmcache.v1.distributed.l1_manager.base import BaseL1Manager
     from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
+    from lmcache.v1.distributed.storage_controllers.store_controller import StoreController
+    from lmcache.v1.distributed.storage_manager import StorageManager
     from lmcache.v1.platform import create_event_notifier
 
 KEY_FIELDS: Final = ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt")
@@ -48,8 +55,16 @@ SERDE_BLOCKS: Final = 16
 """The block count of every serialized chunk, enough for 1 GiB. It is fixed because a lookup does
 not know the chunk's size.
 """
+UNLOCK_WAIT_S: Final = 1.0
+"""How long a clear waits for LMCache to unlock the chunks of stores that have ended."""
+UNLOCK_POLL_S: Final = 0.002
 
 log = init_logger("lmcache.pinfold")
+
+
+class Job(NamedTuple):
+    future: Future[Any]
+    failure_result: Any
 
 
 class BackgroundJobs:
@@ -57,28 +72,72 @@ class BackgroundJobs:
 
     def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
         self.event = create_event_notifier()
-        self.results: dict[int, Any] = {}
         self._submit = submit
         self._job_ids = numbers
+        self._lock = Lock()  # guards the attributes below
+        self._jobs: dict[int, Job] = {}
+        """The jobs whose results LMCache has not fetched."""
+        self._finished: set[int] = set()
+        self._discarded: set[int] = set()
+        """The jobs that count as failed, whatever they return."""
+        self._is_suspended = False
 
     def start_job(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
         """Start a job and return its ID. `failure_result` is the result if `work` raises or is
         cancelled.
         """
         job_id = next(self._job_ids)
-        self._submit(work, *args).add_done_callback(
-            partial(self._on_job_done, job_id, failure_result)
-        )
+        with self._lock:
+            if self._is_suspended:
+                future = Future[Any]()
+                future.cancel()
+            else:
+                future = self._submit(work, *args)
+            self._jobs[job_id] = Job(future, failure_result)
+        future.add_done_callback(partial(self._on_job_done, job_id))
         return job_id
 
-    def _on_job_done(self, job_id: int, failure_result: Any, future: Future[Any]) -> None:
+    def _on_job_done(self, job_id: int, future: Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
         if error is not None:
             log.error("pinfold: a job failed", exc_info=error)
-        self.results[job_id] = (
-            failure_result if future.cancelled() or error is not None else future.result()
-        )
+        with self._lock:
+            self._finished.add(job_id)
+            if future.cancelled() or error is not None:
+                self._discarded.add(job_id)
         self.event.notify()
+
+    def list_finished(self) -> list[int]:
+        with self._lock:
+            return sorted(self._finished)
+
+    def pop_result(self, job_id: int) -> Any:
+        """Return a finished job's result once, and otherwise None."""
+        with self._lock:
+            if job_id not in self._finished:
+                return None
+            self._finished.remove(job_id)
+            job = self._jobs.pop(job_id)
+            if job_id in self._discarded:
+                self._discarded.remove(job_id)
+                return job.failure_result
+            return job.future.result()
+
+    def suspend(self) -> list[Future[Any]]:
+        """Fail all jobs with unfetched results, and new ones until `resume`.
+
+        Returns those that have started. They fail only when they end, because LMCache then reuses
+        their memory.
+        """
+        with self._lock:
+            self._is_suspended = True
+            self._discarded.update(self._jobs)
+            futures = [job.future for job in self._jobs.values()]
+        return [future for future in futures if not future.cancel()]
+
+    def resume(self) -> None:
+        with self._lock:
+            self._is_suspended = False
 
 
 class PinfoldL2Adapter(L2AdapterInterface):
@@ -93,6 +152,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         _check_key_fields(self._engine)
         notifiers = "_notify_keys_stored", "_notify_keys_accessed", "_notify_keys_deleted"
         require_attributes(self._engine, L2AdapterInterface, *notifiers)
+        _check_names_for_clears(self._engine)
         options = dict(params)
         self._tenant = options.pop("tenant", "default")
         self._layout = options.pop("layout", "")
@@ -100,15 +160,17 @@ class PinfoldL2Adapter(L2AdapterInterface):
         check_options_are_strings(tenant=self._tenant, revision=revision)
         if not revision:
             log.warning(
-                "pinfold: LMCache cannot identify the weights, so models with equal names load "
-                "each other's KV; set the option revision"
+                "pinfold: not sharing KV with other servers: LMCache cannot identify the weights; "
+                "to share, set the option revision"
             )
         log.warning(
             "pinfold: cannot see weight updates, LoRA adapters, prompt embeddings or images behind "
-            "a uuid, because LMCache's keys omit them; restart with a new revision after an "
-            "update, and give such requests their own cache_salt"
+            "a uuid, because LMCache's keys omit them; clear LMCache or restart it with a new "
+            "revision after an update, and give such requests their own cache_salt"
         )
-        self._revision = revision or "unidentified"
+        self._revision = revision or _make_private_revision()
+        self._stale_chunks: frozenset[Any] = frozenset()
+        """The chunks that LMCache kept through its last clear. They are not stored."""
         log.info(
             "pinfold: identity: revision=%s engine=%s layout=%s PYTHONHASHSEED=%s",
             self._revision,
@@ -124,6 +186,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._store_jobs = BackgroundJobs(self._chunks.submit, self._job_ids)
         self._lookup_jobs = BackgroundJobs(self._lookup_executor.submit, self._job_ids)
         self._load_jobs = BackgroundJobs(self._chunks.submit_load, self._job_ids)
+        self._all_jobs = self._store_jobs, self._lookup_jobs, self._load_jobs
         self._counts: Counter[str] = Counter()
         self._lock = Lock()  # guards the two attributes below
         self._lookups_by_chunk: dict[Any, list[str]] = {}
@@ -135,6 +198,33 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._inventory = Inventory(
             self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted
         )
+        _watch_clears().add(self)
+
+    def suspend_jobs(self) -> None:
+        """Fail all jobs until `resume_privately`, and wait until none uses LMCache's memory."""
+        wait([future for jobs in self._all_jobs for future in jobs.suspend()])
+
+    def resume_privately(self, stale_chunks: frozenset[Any]) -> None:
+        """Continue with an empty cache, under a revision that no other server has.
+
+        The earlier chunks stay in the cluster, because other servers may still have their weights.
+        """
+        self._revision = _make_private_revision()
+        self._stale_chunks = stale_chunks
+        self._inventory.clear()
+        with self._lock:
+            requests = list(self._remaining_locks)
+            self._remaining_locks.clear()
+            self._lookups_by_chunk.clear()
+        for request in requests:
+            self._chunks.end(request)
+        log.warning(
+            "pinfold: not sharing KV with other servers: LMCache was cleared, so the weights may "
+            "have changed; to share, restart it with a revision that names the current weights"
+        )
+        log.info("pinfold: identity: revision=%s", self._revision)
+        for jobs in self._all_jobs:
+            jobs.resume()
 
     def _make_key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
         """Return a chunk's cache key, which includes its layout.
@@ -179,18 +269,22 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def _store_chunks(self, chunks: list[Any], objects: list[Any]) -> L2StoreResult:
         buffers = self._make_keys_and_buffers(chunks, objects)
-        is_stored = self._chunks.store(buffers)
-        results = zip(chunks, buffers, is_stored, strict=True)
+        fresh = {
+            chunk: buffer
+            for chunk, buffer in zip(chunks, buffers, strict=True)
+            if chunk not in self._stale_chunks
+        }
+        is_stored = self._chunks.store(fresh.values())
+        results = zip(fresh, fresh.values(), is_stored, strict=True)
         stored = {
             chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok
         }
-        return L2StoreResult(all(is_stored), self._inventory.add_stored_chunks(stored))
+        is_complete = all(chunk in stored for chunk in chunks)
+        return L2StoreResult(is_complete, self._inventory.add_stored_chunks(stored))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
-        return {
-            job_id: self._store_jobs.results.pop(job_id)
-            for job_id in list(self._store_jobs.results)
-        }
+        jobs = self._store_jobs
+        return {job_id: jobs.pop_result(job_id) for job_id in jobs.list_finished()}
 
     def submit_lookup_and_lock_task(
         self, keys: list[Any], group_layout_descs: dict[int, Any]
@@ -226,7 +320,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         return make_bitmap(found)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
-        return self._lookup_jobs.results.pop(task_id, None)
+        return self._lookup_jobs.pop_result(task_id)
 
     def submit_unlock(self, keys: list[Any]) -> None:
         finished = []
@@ -261,7 +355,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         return make_bitmap(loaded)
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
-        return self._load_jobs.results.pop(task_id, None)
+        return self._load_jobs.pop_result(task_id)
 
     def get_store_event_fd(self) -> int:
         return int(self._store_jobs.event.fileno())
@@ -300,11 +394,95 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def close(self) -> None:
         """Wait for transfers in flight. LMCache's memory is not accessed afterwards."""
+        _watch_clears().remove(self)
         self._lookup_executor.shutdown(wait=True, cancel_futures=True)
         self._inventory.close()
         self._chunks.close()
-        for jobs in (self._store_jobs, self._lookup_jobs, self._load_jobs):
+        for jobs in self._all_jobs:
             jobs.event.close()
+
+
+class ClearWatcher:
+    """Makes this process's adapters follow LMCache's clears, which LMCache applies only to L1."""
+
+    def __init__(self) -> None:
+        self._adapters: set[PinfoldL2Adapter] = set()
+        self._lock = Lock()  # held throughout a clear
+
+    def add(self, adapter: PinfoldL2Adapter) -> None:
+        with self._lock:
+            self._adapters.add(adapter)
+
+    def remove(self, adapter: PinfoldL2Adapter) -> None:
+        with self._lock:
+            self._adapters.discard(adapter)
+
+    def clear(self, manager: Any, clear_l1: Callable[..., None], *, force: bool) -> None:
+        with self._lock:
+            for adapter in self._adapters:
+                adapter.suspend_jobs()
+            stale_chunks = frozenset[Any]()
+            try:
+                _wait_until_stores_are_unlocked(manager)
+                # This leaves the chunks that are being written or read. LMCache can still pass
+                # them to a store, even after it has freed them by force.
+                clear_l1(manager, force=False)
+                stale_chunks = _list_l1_chunks(manager)
+                if force:
+                    clear_l1(manager, force=True)
+            finally:
+                for adapter in self._adapters:
+                    adapter.resume_privately(stale_chunks)
+
+
+@cache
+def _watch_clears() -> ClearWatcher:
+    """Replace the method that all clears call: an engine's reset, HTTP and the command line."""
+    watcher = ClearWatcher()
+    clear_l1 = StorageManager.clear
+
+    @wraps(clear_l1)
+    def clear(manager: Any, force: bool = False) -> None:
+        watcher.clear(manager, clear_l1, force=force)
+
+    StorageManager.clear = clear
+    return watcher
+
+
+def _wait_until_stores_are_unlocked(manager: Any) -> None:
+    """A clear skips locked chunks, so a store to pinfold would keep their KV in L1."""
+    deadline = monotonic() + UNLOCK_WAIT_S
+    for controller in manager._store_controllers.values():
+        while controller._status_in_flight_count and monotonic() < deadline:
+            time.sleep(UNLOCK_POLL_S)
+
+
+def _list_l1_chunks(manager: Any) -> frozenset[Any]:
+    """Return the chunks in LMCache's memory, including those that are being written."""
+    chunks: list[Any] = []
+    for l1 in manager.l1_managers():
+        with l1._lock:
+            chunks += [*l1._objects, *l1._staging]
+    return frozenset(chunks)
+
+
+def _make_private_revision() -> str:
+    return f"private-{uuid4().hex}"
+
+
+def _check_names_for_clears(engine: str) -> None:
+    """Raise RuntimeError unless LMCache has the names that `ClearWatcher` uses."""
+    require_attributes(engine, StorageManager, "clear", "l1_managers", tested=TESTED)
+    attributes = {
+        StorageManager: {"_store_controllers"},
+        StoreController: {"_status_in_flight_count"},
+        BaseL1Manager: {"_lock", "_objects", "_staging"},
+    }
+    for owner, names in attributes.items():
+        # LMCache passes none of these objects to an adapter, so check what their constructors set.
+        if missing := sorted(names - set(unwrap(owner.__init__).__code__.co_names)):
+            reason = f"{owner.__name__} has no {', '.join(missing)}"
+            raise RuntimeError(describe_unsupported(engine, reason, TESTED))
 
 
 def _check_key_fields(engine: str) -> None:

@@ -60,6 +60,14 @@ def use_adapters_of(tree, _):
     import_module("pinfold.moved").MOVED.pop("pinfold.engines", None)  # it has the old paths
 
 
+def register_kernels_early(_):
+    """vLLM's search for its kernels fails once LMCache has imported Numba into the same process."""
+    from vllm.platforms import current_platform
+
+    current_platform.register_triton_kernel_overrides()
+    current_platform.register_triton_kernel_overrides = lambda: None
+
+
 def break_transfer_process(_):
     import_module("pinfold.engines.transfer.process").PROGRAM = "-c", "import missing_module"
 

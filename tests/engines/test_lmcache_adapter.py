@@ -92,7 +92,8 @@ def server_fixture(
     adapters = []
 
     def make_adapter(**options: Any) -> Any:
-        adapters.append(adapter.PinfoldL2Adapter({"endpoint": "tcp://127.0.0.1:1", **options}))
+        defaults = {"endpoint": "tcp://127.0.0.1:1", "revision": "v1"}
+        adapters.append(adapter.PinfoldL2Adapter(defaults | options))
         adapters[-1].listener = Mock()
         adapters[-1].register_listener(adapters[-1].listener)
         return adapters[-1]
@@ -190,8 +191,15 @@ def test_lmcache_server_warns_about_what_it_cannot_see(server, adapter, caplog, 
     server(revision="v1")
     [warning] = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert "cannot see weight updates, LoRA adapters, prompt embeddings" in warning
-    server()
-    assert "cannot identify the weights" in caplog.text
+
+
+def test_server_without_a_revision_is_private(server, adapter, caplog, monkeypatch):
+    monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
+    first = server(revision="")
+    assert "cannot identify the weights; to share, set the option revision" in caplog.text
+    store_chunks(first, KEYS[:1], make_random_lmcache_memory_objects(1))
+    assert lookup_and_lock(first, KEYS[:1]) == [True]
+    assert lookup_and_lock(server(revision=""), KEYS[:1]) == [False]
 
 
 def test_lmcache_chunk_of_70b_model_round_trips(server):
@@ -367,7 +375,7 @@ def test_more_loads_than_threads_all_finish(server, monkeypatch):
     store_chunks(engine, keys, sources)
     loads = [[make_memory_object() for _ in keys] for _ in range(LOADS_MAX + 6)]
     tasks = [engine.submit_load_task(keys, targets) for targets in loads]
-    wait_until(lambda: len(engine._load_jobs.results) == len(tasks), "all loads have ended")
+    wait_until(lambda: len(engine._load_jobs.list_finished()) == len(tasks), "all loads have ended")
     for task, targets in zip(tasks, loads, strict=True):
         assert all(bitmap_to_list(engine.query_load_result(task), keys))
         assert read_memory_object_bytes(*targets) == read_memory_object_bytes(*sources)
@@ -375,7 +383,7 @@ def test_more_loads_than_threads_all_finish(server, monkeypatch):
 
 def test_popular_prefix_of_another_cell_is_copied_home(adapter, two_cells):
     def start(endpoint, **options):
-        return closing(adapter.PinfoldL2Adapter({"endpoint": endpoint, **options}))
+        return closing(adapter.PinfoldL2Adapter({"endpoint": endpoint, "revision": "v1"} | options))
 
     keys = make_prompt_keys(4, ranks=2)
     stored, loaded = (make_random_lmcache_memory_objects(len(keys)) for _ in range(2))

@@ -13,13 +13,16 @@ from threading import Event
 from urllib.request import urlopen
 
 from pinfold.processes.probe import find_free_port
+from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import (
     ROOT,
     SLOW,
+    make_model,
     read_command_from_docs,
     request_completion,
     require_engine,
 )
+from tests.engines.patches import register_kernels_early
 from tests.engines.sharing import BATCH, CACHED_TOKENS, check_engines_share_cache, run_process
 from tests.support.waiting import wait_until
 
@@ -125,6 +128,26 @@ def test_engines_share_cached_prompts_across_a_node_restart(cluster, model):
         per_batch = BATCH * CACHED_TOKENS // CHUNK_TOKENS
         assert first.lmcache.count_chunks("loaded") == per_batch
         assert second.lmcache.count_chunks("loaded") == 2 * per_batch
+
+
+@SLOW
+def test_reset_after_a_weight_update_brings_no_earlier_kv_back(cluster, model, tmp_path):
+    trained = make_model(tmp_path / "trained", 8)
+    prompt = make_prompt(5)
+    with LMCacheServer().run(cluster.endpoint) as server:
+        assert server.count_chunks("stored") == 0  # waits until the server is up
+        config = json.loads(read_vllm_command_from_docs(model, server.port)[-1])
+        patches = [register_kernels_early]
+        with start_engine(model, "", patches=patches, kv_transfer_config=config) as llm:
+            earlier = llm.ask(prompt)
+            wait_until(lambda: server.count_chunks("stored") == 2, "the prompt is stored")
+            assert llm.reload_weights(trained, "connector")
+            later = llm.ask(prompt)
+            assert later["cached"] == server.count_chunks("loaded") == 0
+            assert later["tokens"] != earlier["tokens"]
+            wait_until(lambda: server.count_chunks("stored") == 4, "the new KV is stored")
+            assert llm.reset("plain")
+            assert llm.check(prompt) == 2 * CHUNK_TOKENS
 
 
 def test_load_completes_while_writes_are_blocked(empty_tenant_options, monkeypatch):

@@ -38,7 +38,11 @@ def test_new_field_of_lmcaches_key_is_refused(monkeypatch, unreachable_endpoint)
 
 @pytest.mark.parametrize(
     "path",
-    ["api.ObjectKey.cache_salt", "l2_adapters.base.L2AdapterInterface._notify_keys_accessed"],
+    [
+        "api.ObjectKey.cache_salt",
+        "l2_adapters.base.L2AdapterInterface._notify_keys_accessed",
+        "storage_manager.StorageManager.clear",
+    ],
 )
 def test_renamed_name_of_lmcache_is_refused(monkeypatch, unreachable_endpoint, path):
     from pinfold.engines.lmcache import PinfoldL2Adapter
@@ -46,6 +50,22 @@ def test_renamed_name_of_lmcache_is_refused(monkeypatch, unreachable_endpoint, p
     monkeypatch.delattr(f"lmcache.v1.distributed.{path}")
     with pytest.raises(RuntimeError, match=f"has no {path.rpartition('.')[2]}"):
         PinfoldL2Adapter({"endpoint": unreachable_endpoint})
+
+
+@pytest.mark.parametrize(
+    ("owner", "names"),
+    [
+        ("StorageManager", "_store_controllers"),
+        ("StoreController", "_status_in_flight_count"),
+        ("BaseL1Manager", "_lock, _objects, _staging"),
+    ],
+)
+def test_renamed_state_of_a_clear_is_refused(monkeypatch, unreachable_endpoint, owner, names):
+    from pinfold.engines import lmcache
+
+    monkeypatch.setattr(getattr(lmcache, owner), "__init__", lambda _: None)
+    with pytest.raises(RuntimeError, match=f"{owner} has no {names};"):
+        lmcache.PinfoldL2Adapter({"endpoint": unreachable_endpoint})
 
 
 def test_lmcache_hashes_the_inputs_that_the_docs_list():

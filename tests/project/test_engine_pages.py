@@ -53,7 +53,7 @@ def list_replaced_methods(file):
 def test_specification_lists_every_replaced_method():
     adapters = ROOT / "pinfold" / "engines"
     replaced = [
-        (file.relative_to(adapters).parts[0], name)
+        (file.relative_to(adapters).parts[0].removesuffix(".py"), name)
         for file in adapters.rglob("*.py")
         for name in list_replaced_methods(file)
     ]

@@ -12,6 +12,7 @@ from pinfold import connect
 from tests.engines import test_sglang_engine
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import IMAGES, make_image_model
+from tests.engines.patches import register_kernels_early
 from tests.engines.safety.image_model import IMAGE_TOKENS, make_gemma3, make_gemma3_weights
 from tests.engines.test_lmcache_engine import (
     CHUNK_TOKENS,
@@ -101,14 +102,6 @@ class Vllm(Driver):
 
     def reload_lora(self):
         self._lora_id += 1
-
-
-def register_kernels_early(_engine):
-    """vLLM's search for its kernels fails once LMCache has imported Numba into the same process."""
-    from vllm.platforms import current_platform
-
-    current_platform.register_triton_kernel_overrides()
-    current_platform.register_triton_kernel_overrides = lambda: None
 
 
 class LMCache(Vllm):
