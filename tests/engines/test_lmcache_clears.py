@@ -117,6 +117,7 @@ def test_clear_ends_the_accounting_and_the_pins(manager, server, cache, keys):
     assert list_listener_events(cleared) == [("stored", keys), ("deleted", keys)]
     wait_until(lambda: cache.status().holds == 0, "the pin is released")
     cleared.submit_unlock(keys)  # LMCache still counts that lock
+    assert cleared._remaining_locks == cleared._lookups_by_chunk == {}
 
 
 def test_results_that_are_fetched_after_a_clear_are_misses(manager, server, keys):
@@ -129,6 +130,7 @@ def test_results_that_are_fetched_after_a_clear_are_misses(manager, server, keys
     manager.clear()
     assert bitmap_to_list(cleared.query_lookup_and_lock_result(lookup), keys) == [False]
     assert bitmap_to_list(cleared.query_load_result(load), keys) == [False]
+    assert not any(jobs._jobs or jobs._discarded for jobs in cleared._all_jobs)
 
 
 def test_running_and_queued_stores_end_with_the_clear(manager, server, monkeypatch):
