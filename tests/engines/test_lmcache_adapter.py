@@ -74,7 +74,7 @@ def list_listener_events(server):
 
 @pytest.fixture(name="adapter")
 def adapter_fixture():
-    return import_module("pinfold.engines.lmcache")
+    return import_module("pinfold.engines.lmcache.adapter")
 
 
 @pytest.fixture(name="cache")

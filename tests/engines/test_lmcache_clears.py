@@ -165,7 +165,7 @@ def test_prefetch_in_flight_at_a_clear_misses(manager, cache, keys, monkeypatch,
 
 @ANY_CLEAR
 def test_store_in_flight_keeps_no_chunk_in_l1(manager, adapter, keys, monkeypatch, force):
-    monkeypatch.setattr(adapter, "UNLOCK_WAIT_S", WAIT_S)
+    monkeypatch.setattr("pinfold.engines.lmcache.clears.UNLOCK_WAIT_S", WAIT_S)
     own = get_adapter(manager)
     with hold_calls(own, "store", monkeypatch) as entered:
         finish_write(manager, manager.reserve_write(keys, make_layout()))

@@ -15,7 +15,8 @@ pytestmark = require_engine("lmcache")
 
 def test_failed_import_names_the_lmcache_version(monkeypatch):
     """LMCache 0.5.6 lacks this class."""
-    monkeypatch.delitem(sys.modules, "pinfold.engines.lmcache", raising=False)
+    for module in "pinfold.engines.lmcache", "pinfold.engines.lmcache.adapter":
+        monkeypatch.delitem(sys.modules, module, raising=False)
     monkeypatch.delattr("lmcache.v1.distributed.api.MemoryTags")
     version = re.escape(metadata.version("lmcache"))
     with pytest.raises(ImportError, match=f"cannot use LMCache {version}: .*MemoryTags"):
@@ -61,11 +62,11 @@ def test_renamed_name_of_lmcache_is_refused(monkeypatch, unreachable_endpoint, p
     ],
 )
 def test_renamed_state_of_a_clear_is_refused(monkeypatch, unreachable_endpoint, owner, names):
-    from pinfold.engines import lmcache
+    from pinfold.engines.lmcache import PinfoldL2Adapter, clears
 
-    monkeypatch.setattr(getattr(lmcache, owner), "__init__", lambda _: None)
+    monkeypatch.setattr(getattr(clears, owner), "__init__", lambda _: None)
     with pytest.raises(RuntimeError, match=f"{owner} has no {names};"):
-        lmcache.PinfoldL2Adapter({"endpoint": unreachable_endpoint})
+        PinfoldL2Adapter({"endpoint": unreachable_endpoint})
 
 
 def test_lmcache_hashes_the_inputs_that_the_docs_list():

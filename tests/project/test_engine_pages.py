@@ -7,7 +7,7 @@ from pathlib import Path
 from pinfold.engines.transformers.models import ADAPTER_TYPES, MODEL_TYPES, MULTIMODAL_TYPES
 
 ROOT = Path(__file__).resolve().parents[2]
-ADAPTERS = {"vllm": "vllm/tested.py", "sglang": "sglang/storage.py", "lmcache": "lmcache.py"}
+ADAPTERS = {"vllm": "vllm/tested.py", "sglang": "sglang/storage.py", "lmcache": "lmcache/tested.py"}
 
 
 def find_in_file(pattern, path):
@@ -53,7 +53,7 @@ def list_replaced_methods(file):
 def test_specification_lists_every_replaced_method():
     adapters = ROOT / "pinfold" / "engines"
     replaced = [
-        (file.relative_to(adapters).parts[0].removesuffix(".py"), name)
+        (file.relative_to(adapters).parts[0], name)
         for file in adapters.rglob("*.py")
         for name in list_replaced_methods(file)
     ]

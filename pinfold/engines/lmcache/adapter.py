@@ -1,49 +1,37 @@
-"""The LMCache adapter: an L2 backend that several LMCache servers share.
-
-    --l2-adapter '{"type": "plugin", "module_path": "pinfold.engines.lmcache",
-        "class_name": "PinfoldL2Adapter",
-        "adapter_params": {"endpoint": "tcp://HOST:7400", "revision": "REVISION"}}'
+"""`PinfoldL2Adapter`: stores, looks up and loads LMCache's chunks.
 
 LMCache submits jobs, is woken by one event per kind of job, and fetches each result once. Only its
-eviction thread and its clears block in this adapter. See `docs/engines/others.md`.
+eviction thread and its clears block in this adapter.
 """
 
 from __future__ import annotations
 
 import os
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import fields
-from functools import cache, partial, wraps
-from inspect import unwrap
 from itertools import count
 from threading import Lock
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from uuid import uuid4
 
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.engines.chunks import Chunks, count_chunk_blocks, view_memory_at_address
 from pinfold.engines.identity import check_options_are_strings, check_version, hash_json_value
 from pinfold.engines.inventory import Entry, Inventory
-from pinfold.engines.versions import describe_unsupported, explain_import_errors, require_attributes
-from pinfold.system.clock import monotonic
-
-TESTED: Final = ("0.5.7.post1",)
+from pinfold.engines.lmcache.clears import check_names_for_clears, watch_clears
+from pinfold.engines.lmcache.jobs import BackgroundJobs, log
+from pinfold.engines.lmcache.tested import TESTED
+from pinfold.engines.versions import explain_import_errors, require_attributes
 
 with explain_import_errors("LMCache", "lmcache", TESTED):
     from lmcache import __version__
     from lmcache.lmcache_native import Bitmap
-    from lmcache.logging import init_logger
     from lmcache.utils import get_size_bytes
     from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey
     from lmcache.v1.distributed.internal_api import L2StoreResult
-    from lmcache.v1.distributed.l1_manager.base import BaseL1Manager
     from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
-    from lmcache.v1.distributed.storage_controllers.store_controller import StoreController
-    from lmcache.v1.distributed.storage_manager import StorageManager
-    from lmcache.v1.platform import create_event_notifier
 
 KEY_FIELDS: Final = ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt")
 """The fields of LMCache's key, all of which are part of the cache key."""
@@ -55,89 +43,6 @@ SERDE_BLOCKS: Final = 16
 """The block count of every serialized chunk, enough for 1 GiB. It is fixed because a lookup does
 not know the chunk's size.
 """
-UNLOCK_WAIT_S: Final = 1.0
-"""How long a clear waits for LMCache to unlock the chunks of stores that have ended."""
-UNLOCK_POLL_S: Final = 0.002
-
-log = init_logger("lmcache.pinfold")
-
-
-class Job(NamedTuple):
-    future: Future[Any]
-    failure_result: Any
-
-
-class BackgroundJobs:
-    """Jobs of one kind. Each runs in a thread and signals its completion through `event`."""
-
-    def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
-        self.event = create_event_notifier()
-        self._submit = submit
-        self._job_ids = numbers
-        self._lock = Lock()  # guards the attributes below
-        self._jobs: dict[int, Job] = {}
-        """The jobs whose results LMCache has not fetched."""
-        self._finished: set[int] = set()
-        self._discarded: set[int] = set()
-        """The jobs that count as failed, whatever they return."""
-        self._is_suspended = False
-
-    def start_job(self, failure_result: Any, work: Callable[..., Any], *args: Any) -> int:
-        """Start a job and return its ID. `failure_result` is the result if `work` raises or is
-        cancelled.
-        """
-        job_id = next(self._job_ids)
-        with self._lock:
-            if self._is_suspended:
-                future = Future[Any]()
-                future.cancel()
-            else:
-                future = self._submit(work, *args)
-            self._jobs[job_id] = Job(future, failure_result)
-        future.add_done_callback(partial(self._on_job_done, job_id))
-        return job_id
-
-    def _on_job_done(self, job_id: int, future: Future[Any]) -> None:
-        error = None if future.cancelled() else future.exception()
-        if error is not None:
-            log.error("pinfold: a job failed", exc_info=error)
-        with self._lock:
-            self._finished.add(job_id)
-            if future.cancelled() or error is not None:
-                self._discarded.add(job_id)
-        self.event.notify()
-
-    def list_finished(self) -> list[int]:
-        with self._lock:
-            return sorted(self._finished)
-
-    def pop_result(self, job_id: int) -> Any:
-        """Return a finished job's result once, and otherwise None."""
-        with self._lock:
-            if job_id not in self._finished:
-                return None
-            self._finished.remove(job_id)
-            job = self._jobs.pop(job_id)
-            if job_id in self._discarded:
-                self._discarded.remove(job_id)
-                return job.failure_result
-            return job.future.result()
-
-    def suspend(self) -> list[Future[Any]]:
-        """Fail all jobs with unfetched results, and new ones until `resume`.
-
-        Returns those that have started. They fail only when they end, because LMCache then reuses
-        their memory.
-        """
-        with self._lock:
-            self._is_suspended = True
-            self._discarded.update(self._jobs)
-            futures = [job.future for job in self._jobs.values()]
-        return [future for future in futures if not future.cancel()]
-
-    def resume(self) -> None:
-        with self._lock:
-            self._is_suspended = False
 
 
 class PinfoldL2Adapter(L2AdapterInterface):
@@ -152,7 +57,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         _check_key_fields(self._engine)
         notifiers = "_notify_keys_stored", "_notify_keys_accessed", "_notify_keys_deleted"
         require_attributes(self._engine, L2AdapterInterface, *notifiers)
-        _check_names_for_clears(self._engine)
+        check_names_for_clears(self._engine)
         options = dict(params)
         self._tenant = options.pop("tenant", "default")
         self._layout = options.pop("layout", "")
@@ -198,7 +103,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
         self._inventory = Inventory(
             self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted
         )
-        _watch_clears().add(self)
+        watch_clears().add(self)
 
     def suspend_jobs(self) -> None:
         """Fail all jobs until `resume_privately`, and wait until none uses LMCache's memory."""
@@ -394,7 +299,7 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def close(self) -> None:
         """Wait for transfers in flight. LMCache's memory is not accessed afterwards."""
-        _watch_clears().remove(self)
+        watch_clears().remove(self)
         self._lookup_executor.shutdown(wait=True, cancel_futures=True)
         self._inventory.close()
         self._chunks.close()
@@ -402,87 +307,8 @@ class PinfoldL2Adapter(L2AdapterInterface):
             jobs.event.close()
 
 
-class ClearWatcher:
-    """Makes this process's adapters follow LMCache's clears, which LMCache applies only to L1."""
-
-    def __init__(self) -> None:
-        self._adapters: set[PinfoldL2Adapter] = set()
-        self._lock = Lock()  # held throughout a clear
-
-    def add(self, adapter: PinfoldL2Adapter) -> None:
-        with self._lock:
-            self._adapters.add(adapter)
-
-    def remove(self, adapter: PinfoldL2Adapter) -> None:
-        with self._lock:
-            self._adapters.discard(adapter)
-
-    def clear(self, manager: Any, clear_l1: Callable[..., None], *, force: bool) -> None:
-        with self._lock:
-            for adapter in self._adapters:
-                adapter.suspend_jobs()
-            stale_chunks = frozenset[Any]()
-            try:
-                _wait_until_stores_are_unlocked(manager)
-                # This leaves the chunks that are being written or read. LMCache can still pass
-                # them to a store, even after it has freed them by force.
-                clear_l1(manager, force=False)
-                stale_chunks = _list_l1_chunks(manager)
-                if force:
-                    clear_l1(manager, force=True)
-            finally:
-                for adapter in self._adapters:
-                    adapter.resume_privately(stale_chunks)
-
-
-@cache
-def _watch_clears() -> ClearWatcher:
-    """Replace the method that all clears call: an engine's reset, HTTP and the command line."""
-    watcher = ClearWatcher()
-    clear_l1 = StorageManager.clear
-
-    @wraps(clear_l1)
-    def clear(manager: Any, force: bool = False) -> None:
-        watcher.clear(manager, clear_l1, force=force)
-
-    StorageManager.clear = clear
-    return watcher
-
-
-def _wait_until_stores_are_unlocked(manager: Any) -> None:
-    """A clear skips locked chunks, so a store to pinfold would keep their KV in L1."""
-    deadline = monotonic() + UNLOCK_WAIT_S
-    for controller in manager._store_controllers.values():
-        while controller._status_in_flight_count and monotonic() < deadline:
-            time.sleep(UNLOCK_POLL_S)
-
-
-def _list_l1_chunks(manager: Any) -> frozenset[Any]:
-    """Return the chunks in LMCache's memory, including those that are being written."""
-    chunks: list[Any] = []
-    for l1 in manager.l1_managers():
-        with l1._lock:
-            chunks += [*l1._objects, *l1._staging]
-    return frozenset(chunks)
-
-
 def _make_private_revision() -> str:
     return f"private-{uuid4().hex}"
-
-
-def _check_names_for_clears(engine: str) -> None:
-    """Raise RuntimeError unless LMCache has the names that `ClearWatcher` uses."""
-    require_attributes(engine, StorageManager, "clear", "l1_managers", tested=TESTED)
-    attributes = {
-        StorageManager: {"_store_controllers"},
-        StoreController: {"_status_in_flight_count"},
-        BaseL1Manager: {"_lock", "_objects", "_staging"},
-    }
-    for owner, names in attributes.items():
-        # LMCache passes none of these objects to an adapter, so check what their constructors set.
-        if missing := sorted(names - set(unwrap(owner.__init__).__code__.co_names)):
-            reason = f"{owner.__name__} has no {', '.join(missing)}"
-            raise RuntimeError(describe_unsupported(engine, reason, TESTED))
 
 
 def _check_key_fields(engine: str) -> None:
