@@ -14,7 +14,7 @@ from functools import partial
 from itertools import count
 from unittest.mock import patch
 
-import tests.engines.newest_on_cpu  # noqa: F401
+from tests.engines.newest_on_cpu import IS_NEWEST
 
 # isort: split
 import pytest
@@ -26,6 +26,8 @@ from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import registry
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.executor import multiproc_executor
+from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
+from vllm.v1.request import Request, RequestStatus
 
 from tests.engines.modes import assert_modes, keep_modes_on_cpu
 from tests.engines.states_on_cpu import UnfusedStateCopies, allow_steps_of_one_token
@@ -39,6 +41,7 @@ shm_broadcast.sched_yield = partial(time.sleep, 0.001)
 # An engine collects garbage several times as it starts and stops, which would copy all these pages.
 gc.freeze()
 gc.unfreeze = lambda: None
+SESSION_STEPS_MAX = 20_000
 SMALL = {
     "skip_tokenizer_init": True,
     "dtype": "float32",
@@ -66,16 +69,28 @@ def run_headless_vllm_worker_host(model, options):
     executor.start_worker_monitor(inline=True)
 
 
-def make_sampling_params(tokens, params=None, top=0):
-    return SamplingParams(
-        temperature=0,
-        max_tokens=tokens,
-        ignore_eos=True,
-        logprobs=top,
-        detokenize=False,
-        extra_args=params and {"kv_transfer_params": params},
-        output_kind=RequestOutputKind.FINAL_ONLY,
-    )
+def make_sampling_params(tokens, params=None, top=0, n=1, **changes):
+    defaults = {
+        "temperature": 0,
+        "max_tokens": tokens,
+        "ignore_eos": True,
+        "logprobs": top,
+        "detokenize": False,
+        "extra_args": None if params is None else {"kv_transfer_params": params},
+        "output_kind": RequestOutputKind.FINAL_ONLY,
+    }
+    if n > 1:  # vLLM refuses several greedy samples, but `newest_on_cpu` has no other kind
+        changes |= {"n": n, "temperature": 1, "top_k": 0 if IS_NEWEST else 1}
+    return SamplingParams(**defaults | changes)
+
+
+def make_request_arguments(prompt):
+    """A dict prompt may have more `arguments` for `add_request`. `kv_hints` names an action."""
+    arguments = dict(prompt.get("arguments", {})) if isinstance(prompt, dict) else {}
+    if action := arguments.get("kv_hints"):
+        hint = KvHintAction("action", action, "1.0", {"lease_id": "lease"})
+        arguments["kv_hints"] = KvHintsEnvelope("0.1", "message", [hint])
+    return arguments
 
 
 def make_request(prompt, salt=None):
@@ -102,7 +117,11 @@ def describe_output(output):
             "tokens": [],
             "vector": output.outputs.data.tolist(),
         }
-    [answer] = output.outputs
+    answer, *others = [describe_sample(output, sample) for sample in output.outputs]
+    return answer | {"other samples": others} if others else answer
+
+
+def describe_sample(output, answer):
     top = [{token: each.logprob for token, each in place.items()} for place in answer.logprobs]
     return {
         "cached": output.num_cached_tokens,
@@ -136,12 +155,12 @@ class Engine:
         self._requests = []
         self._pools = options.get("runner") == "pooling"
 
-    def _make_params(self, tokens, params=None, top=0):
-        return (
-            PoolingParams(task="embed")
-            if self._pools
-            else make_sampling_params(tokens, params, top)
-        )
+    def _make_params(self, tokens, params=None, top=0, prompt=None):
+        """A dict prompt may have changes to the `sampling` parameters."""
+        if self._pools:
+            return PoolingParams(task="embed")
+        changes = prompt.get("sampling", {}) if isinstance(prompt, dict) else {}
+        return make_sampling_params(tokens, params, top, **changes)
 
     def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True, top=0):
         """Generate greedily from `prompt`. Return the cached token count and the output."""
@@ -164,8 +183,9 @@ class Engine:
             self.llm.llm_engine.add_request(
                 name,
                 request,
-                self._make_params(tokens, params),
+                self._make_params(tokens, params, prompt=prompt),
                 lora_request=make_lora_request(prompt),
+                **make_request_arguments(prompt),
             )
         self._requests += self.core.scheduler.requests.values()
         return names
@@ -181,6 +201,59 @@ class Engine:
             if not self.core.scheduler.running:
                 time.sleep(0.002)
         return answers
+
+    def add_aborted_request(self, prompt):
+        """Add a request that the engine aborts at once, as a server does with a rejected one."""
+        name = f"aborted-{next(self._request_ids)}"
+        request = self._make_core_request(name, prompt, 1, abort_immediately=True)
+        self.core.add_request(request)
+
+    def _make_core_request(self, name, prompt, tokens, stop_tokens=(), params=None, **arguments):
+        sampling = make_sampling_params(tokens, params, stop_token_ids=list(stop_tokens))
+        hasher = self.core.request_block_hasher
+        return Request(name, list(prompt), sampling, None, block_hasher=hasher, **arguments)
+
+    def add_part(self, session, part, tokens, stop_tokens=(), params=None):
+        """Send the engine core what `AsyncLLM.generate` sends for each `StreamingInput`.
+
+        That class would spawn a process and import vLLM again.
+        """
+        request = self._make_core_request(
+            session, part, tokens, stop_tokens, params, resumable=True
+        )
+        self.core.add_request(request)
+        self._requests += self.core.scheduler.requests.values()
+
+    def run_until_a_session_waits(self):
+        """Return the tokens of each session that waits for input, or nothing once all have ended.
+
+        They include the last sampled token, which the next part replaces.
+        """
+        scheduler = self.core.scheduler
+        for _ in range(SESSION_STEPS_MAX):
+            waiting = {
+                name: list(request.all_token_ids)
+                for name, request in scheduler.requests.items()
+                if request.status == RequestStatus.WAITING_FOR_STREAMING_REQ
+            }
+            if waiting or not (scheduler.has_requests() or self.core.batch_queue):
+                return waiting
+            self.llm.llm_engine.step()
+            if not scheduler.running:
+                time.sleep(0.002)
+        raise AssertionError(f"the engine hangs: {self.list_request_states()}")
+
+    def run_core_steps(self, steps):
+        """Unlike `run_steps`, also step if only sessions have work."""
+        for _ in range(steps):
+            self.llm.llm_engine.step()
+
+    def preempt_all(self):
+        """Preempt the running requests, and empty vLLM's own cache."""
+        assert self.core.scheduler.reset_prefix_cache(reset_running_requests=True)
+
+    def end_session(self, session):
+        self.core.add_request(self._make_core_request(session, [0], 1))
 
     def generate_for_concurrent_prompts(self, prompts, tokens=1):
         names = self.add_requests(prompts, tokens)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading import scheduler as offloading
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.tiering import base as tiering
@@ -195,6 +196,39 @@ def report_allocated_blocks(scheduler: Any, block_ids: Iterable[int]) -> None:
     """Make the step wait for the stores that still read these blocks."""
     if not _sees_all_allocated_blocks(scheduler):
         getattr(scheduler, WRITTEN_BLOCKS).update(filter(None, block_ids))
+
+
+APPENDS_WHOLE_BLOCK_TABLES: Final = hasattr(offloading, "RequestGroupState") and hasattr(
+    offloading.RequestGroupState, "next_stored_chunk_idx"
+)
+"""Whether a request that is scheduled as new again keeps its earlier table, as before 0.35."""
+
+
+def drop_replaced_block_tables(scheduler: Any, scheduler_output: Any) -> None:
+    """Empty the tables of the requests that the step lists with all their blocks.
+
+    vLLM lists a request so for each part of its streaming input, and perhaps after a preemption.
+    """
+    if not APPENDS_WHOLE_BLOCK_TABLES:
+        return
+    for request in scheduler_output.scheduled_new_reqs:
+        for state in scheduler._req_status[request.req_id].group_states:
+            state.block_ids.clear()
+
+
+def drop_stale_window_blocks(scheduler: Any) -> None:
+    """Mark the blocks of all windows as skipped, because a reset offers all chunks again.
+
+    Before 0.36, a table still has the blocks that a window has left and other requests have reused.
+    """
+    if hasattr(scheduler, "bind_core_block_ids"):
+        return
+    for status in scheduler._req_status.values():
+        for group, state in zip(
+            scheduler.config.kv_group_configs, status.group_states, strict=True
+        ):
+            if group.sliding_window_size_in_chunks is not None:
+                state.block_ids[:] = [0] * len(state.block_ids)
 
 
 def allow_deferral_after_failed_load(request: Any, *, is_deferred: bool) -> None:

@@ -37,9 +37,9 @@ from pinfold.engines.vllm.survey import Survey
 from pinfold.engines.vllm.tested import TESTED
 
 ENGINE: Final = f"vLLM {__version__}"
-CHUNK_FORMAT: Final = 2
+CHUNK_FORMAT: Final = 3 if compat.APPENDS_WHOLE_BLOCK_TABLES else 2
 """The chunk format version, which is part of every identity. Increment it when chunks that earlier
-releases stored must not be loaded.
+releases stored must not be loaded. With vLLM 0.32, format 2 misplaced streaming input.
 """
 PLAIN_SPECS: Final = frozenset(
     {
