@@ -105,6 +105,15 @@ def claim_pool_rows(job: Any) -> dict[bytes, int]:
     return dict(zip(job.keys, map(int, job.chunk_ids), strict=True))
 
 
+def start_loads_into_pool(manager: Any) -> None:
+    """Give the loads that vLLM has just decided on their rows, as its lookup does before 0.36.
+
+    0.36 would do that after the step's stores have taken theirs, and fail a load that finds none.
+    """
+    if hasattr(manager, "_promotion_allocation"):
+        manager._flush_pending_promotions()
+
+
 def map_staging_pool(**options: Any) -> Any:
     """Map the pool in a worker. Since 0.35, the scheduler expects a large one in several files."""
     if hasattr(shared_offload_region, "REGION_SEGMENTS"):
