@@ -27,6 +27,7 @@ from tests.engines.variations import (
     MODELS,
     MORE_MODELS,
     NGRAM,
+    REQUEST_ARGUMENTS,
     Setting,
     Variation,
 )
@@ -44,6 +45,9 @@ NODE_DRAM = "128MiB"
 """A node allocates all of it at its start, which takes seconds for the default."""
 NEW_TOKENS = 36
 """More than a block, so that running requests need new blocks and preempt each other."""
+FIRST_PART_MAX = 300
+PART_LENGTHS = ((20, 253, FIRST_PART_MAX), (256, 300), (1, 100, 200))
+"""The choices for each part of streaming input."""
 
 
 class WrongAnswer(AssertionError):
@@ -126,6 +130,8 @@ class Scenario:
             "num_gpu_blocks_override": rng.choice([40, 400])
             * BLOCK_FACTOR.get(variation.family, 1),
         }
+        if variation.argument:  # so that requests preempt each other
+            options["num_gpu_blocks_override"] = 40 * BLOCK_FACTOR.get(variation.family, 1)
         head = make_prompt(self.seed, 1_024)
         prompts = [
             self._add_inputs(
@@ -142,7 +148,7 @@ class Scenario:
         nodes = ClusterOptions(("n1", "n2"), folder, settings, stores=())
         with LocalCluster(nodes) as cluster, connect(cluster.endpoint) as cache:
             with self._start_engine(cluster, first, extra, options) as llm:
-                for number in range(4):
+                for number in range(2 if variation.argument else 4):
                     self._run_batch(llm, cluster, cache, prompts)
                     prompts = rng.sample(prompts, len(prompts))
                     if number < len(variation.resets):
@@ -158,9 +164,12 @@ class Scenario:
                 edges = self._make_edge_prompts(llm.chunk_tokens())
                 for prompt in edges:
                     self._ask(llm, prompt)
+                sessions = 3 if variation.argument == "resumable" else 0
+                texts = [self._stream(llm) for _ in range(sessions)]
             with self._start_engine(cluster, second, extra, options) as llm:
                 answer = self._ask(llm, undisturbed)
                 chunk_tokens = llm.chunk_tokens()
+                streamed = [self._ask(llm, text)["cached"] for text in texts]
                 for prompt in edges + prompts:
                     self._ask(llm, prompt)
                 self._run_batch(llm, cluster, cache, prompts)
@@ -169,6 +178,24 @@ class Scenario:
             reusable -= chunk_tokens
         if variation.is_shared:
             assert answer["cached"] >= reusable > 0, f"{answer['cached']} of {reusable} tokens hit"
+        assert not texts or max(streamed) > FIRST_PART_MAX, f"no later part hit: {streamed}"
+
+    def _stream(self, llm):
+        """Send a prompt in parts beside another request, and return the session's tokens.
+
+        A part arrives while the session runs, is preempted or waits for input. Several sessions
+        could hang even without a cache, because vLLM does not preempt one between its parts.
+        """
+        rng = self._rng
+        llm.add_requests([make_prompt(rng.random())], 2 * NEW_TOKENS)
+        for lengths in PART_LENGTHS:
+            part = make_prompt(rng.random(), rng.choice(lengths))
+            llm.add_part("session", part, rng.choice([1, 3, NEW_TOKENS]))
+            llm.run_core_steps(rng.choice([0, 2, 8]))
+        tokens = llm.run_until_a_session_waits()["session"]
+        llm.end_session("session")
+        llm.settle()
+        return {"tokens": tokens}
 
     def _make_edge_prompts(self, chunk_tokens):
         """A wrong recurrent state fades within a few tokens, so these end one token after a hit."""
@@ -186,6 +213,13 @@ class Scenario:
         if self.variation.task == "lora":
             return {"tokens": tokens, "lora": self._rng.choice(self.references.adapters)}
         return {"tokens": tokens}
+
+    def _add_arguments(self, batch):
+        choices = REQUEST_ARGUMENTS.get(self.variation.argument)
+        if not choices:
+            return batch
+        first = self._rng.randrange(len(choices))
+        return [prompt | choices[n % len(choices)] for n, prompt in enumerate(batch, first)]
 
     def _name_image(self, prompt):
         """Number the images in the order in which this engine's clients first send them."""
@@ -243,11 +277,14 @@ class Scenario:
         """Send some prompts together, and inject one fault at a random step."""
         rng = self._rng
         batch = prompts[: rng.choice([1, 3, 6])]
+        if self.variation.argument:
+            batch = prompts
         if rng.random() < 0.3:  # only the device has these, as after the loss of a node
             for prompt in batch:
                 llm.ask(self._name_image(prompt), tokens=1, params={"max_offload_tokens": 0})
-        requests = llm.add_requests(list(map(self._name_image, batch)), NEW_TOKENS)
-        answers = llm.run_steps(rng.choice([0, 1, 2, 3, 8]))
+        sent = self._add_arguments(list(map(self._name_image, batch)))
+        requests, answers = self._send_batch(llm, sent)
+        answers |= llm.run_steps(rng.choice([0, 1, 2, 3, 8]))
         fault = rng.choice(["none", "abort", "evict", "restart"])
         if fault == "abort":
             llm.abort(rng.choice(requests))
@@ -265,7 +302,21 @@ class Scenario:
         assert len(answers) >= len(requests) - (fault == "abort")
         for request, prompt in zip(requests, batch, strict=True):
             if request in answers:
-                self._check_answer(prompt, answers[request])
+                for sample in (answers[request], *answers[request].get("other samples", ())):
+                    self._check_answer(prompt, sample)
+
+    def _send_batch(self, llm, batch):
+        """Return the requests, and the answers so far. Those with arguments meet running ones."""
+        if not self.variation.argument:
+            return llm.add_requests(batch, NEW_TOKENS), {}
+        requests = []
+        answers = {}
+        for prompt in batch:
+            if self.variation.argument == "abort_immediately":
+                llm.add_aborted_request(prompt["tokens"])
+            requests += llm.add_requests([prompt], NEW_TOKENS)
+            answers |= llm.run_steps(3)
+        return requests, answers
 
     def _check_answer(self, prompt, answer):
         """Require equal tokens, up to a position where the reference has a numerical tie."""

@@ -1,7 +1,7 @@
 """Makes a test's vLLM engine run in the modes that the test asks for, and asserts that it does."""
 
 SECTIONS = ("scheduler", "cache", "parallel", "model", "load", "attention")
-RENAMED = {"kv_cache_dtype": "cache_dtype"}
+RENAMED = {"kv_cache_dtype": "cache_dtype", "scheduling_policy": "policy"}
 
 
 def _keep_mla_in_float32(config):

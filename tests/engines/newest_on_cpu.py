@@ -73,6 +73,13 @@ def post_update_cpu(slots, computed, last, _bins, sampled, counts, rejected, sta
             computed[slot] += scheduled - rejected[row]
 
 
+def get_prompt_logprobs_token_ids_cpu(count, starts, slots, computed, token_ids):
+    following = torch.zeros(count, dtype=torch.int64)
+    for _, slot, tokens in list_requests(slots, starts):
+        following[tokens] = token_ids[slot, computed[slot] + 1 :][: tokens.stop - tokens.start]
+    return following
+
+
 def gumbel_sample_cpu(logits, *_, **__):
     return logits.argmax(-1)
 

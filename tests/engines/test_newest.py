@@ -16,6 +16,7 @@ NEWEST = Path(LATEST or ROOT / "build" / "newest")
 MIDDLE = ROOT / "build" / "vllm-0.35.0"
 PATHS = "test_vllm_guards.py::test_each_transfer_path_restores_a_prompt"
 SEED = "test_vllm_differential.py::test_tokens_equal_those_without_a_cache[{}]"
+ARGUMENT_SEED = "test_vllm_differential.py::test_request_arguments_change_no_token[{}]"
 VLLM_SAMPLE = [
     SEED.format(60),  # reloads weights
     f"{PATHS}[Llama-secondary tier]",
@@ -40,7 +41,10 @@ VLLM = [
     "test_vllm_settings.py",
     "test_vllm_shards.py",
     "test_vllm_sources.py",
+    "test_vllm_staging_pool.py",
+    "test_vllm_streaming.py",
     "test_vllm_tier.py",
+    "test_vllm_transfer_params.py",
     "test_vllm_transfer_process.py",
     "test_vllm_weights.py",
     "test_vllm_workers.py",
@@ -51,9 +55,15 @@ VLLM_MODELS = [
     SEED.format(57),  # recurrent layers
     SEED.format(76),  # images
     "keys/test_vllm_released_keys.py",
+    ARGUMENT_SEED.format(1),  # streaming input with a sliding window
+    ARGUMENT_SEED.format(2),  # streaming input through the staging pool
+    ARGUMENT_SEED.format(4),  # requests that read no cache, and several samples
+    ARGUMENT_SEED.format(6),  # KV hints, which only these releases read
     "test_vllm_nixl.py",
     "test_vllm_resolved.py",
     "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
+    "test_vllm_staging_pool.py::test_batch_loads_every_hit_beside_its_own_stores",
+    "test_vllm_transfer_params.py::test_limits_hold_with_the_partial_tail_of_a_recurrent_model",
     "test_vllm_weights.py::test_update_makes_the_identity_private_without_a_reset",
 ]
 SGLANG = [

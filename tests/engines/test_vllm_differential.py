@@ -21,6 +21,9 @@ Of these 100 seeds, a run has the quarter that the version selects (`seed_share.
 Four seeds run MLA with MTP on one and two ranks, which share through the option `shards`. They must
 fail if loads lose a layer.
 
+Seven seeds send the arguments of a request that change its scheduling or its blocks: streaming
+input, priorities, several samples, prompt log probabilities, immediate aborts and KV hints.
+
 It leaves out two cases that vLLM's CPU build gets wrong without any cache: batches in which only
 some requests have a LoRA adapter, and reloads of the recurrent model.
 """
@@ -42,8 +45,10 @@ from tests.engines.patches import (
     use_adapters_of,
 )
 from tests.engines.variations import (
+    ARGUMENT_CASES,
     draw_differing_engines,
     draw_equal_engines,
+    draw_request_arguments,
     draw_sharded_mtp,
     draw_variation,
 )
@@ -90,6 +95,13 @@ def test_engine_with_another_setting_misses_or_gives_its_own_tokens(references, 
 def test_mla_with_mtp_shares_across_parallel_sizes(references, seed, tmp_path):
     skip_without_speculation()
     scenario = Scenario(seed, draw_sharded_mtp(seed), references)
+    scenario.run(tmp_path / "cluster")
+    print(f"seed {seed}: {scenario.counts}")
+
+
+@pytest.mark.parametrize("seed", list_seeds(len(ARGUMENT_CASES), in_ci=(0,)))
+def test_request_arguments_change_no_token(references, seed, tmp_path):
+    scenario = Scenario(seed, draw_request_arguments(seed), references)
     scenario.run(tmp_path / "cluster")
     print(f"seed {seed}: {scenario.counts}")
 

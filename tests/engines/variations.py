@@ -80,6 +80,33 @@ DIFFERENCES = (
     ("text", "window", (Setting(environment=STATE_LAYOUT.environment, is_neutral=True),)),
 )
 """Tasks and models, each with the settings of which a seed draws one."""
+HINTS = ("cpu.retain", "cpu.release", "cpu.invalidate")
+REQUEST_ARGUMENTS = {
+    "resumable": (),
+    "priority": [{"arguments": {"priority": priority}} for priority in (-2, -1, 1)],
+    "sampling_params": [
+        {"sampling": {"skip_reading_prefix_cache": True}},
+        {"sampling": {"prompt_logprobs": 0}},
+        {"sampling": {"n": 2}},
+    ],
+    "abort_immediately": (),
+    "kv_hints": [{"arguments": {"kv_hints": hint, "session_id": "session"}} for hint in HINTS],
+}
+"""The arguments of vLLM's `Request` that change scheduling or blocks, with entries for a prompt.
+
+`session_id` matters only to `kv_hints`. The scenario itself sends those without entries.
+"""
+POOL = {"eviction_policy": "lru"}
+ARGUMENT_CASES = (
+    ("resumable", "full", {}),
+    ("resumable", "window", {"offload_prompt_only": False}),
+    ("resumable", "full", POOL | {"offload_prompt_only": False}),
+    ("priority", "full", {}),
+    ("sampling_params", "full", POOL),
+    ("abort_immediately", "full", {}),
+    ("kv_hints", "full", POOL),
+)
+"""Arguments, each with a model and the connectors' options."""
 
 
 @frozen
@@ -107,6 +134,9 @@ class Variation:
     """Whether clients name images by UUIDs, which are unique only within an engine."""
     resets: tuple = ()
     """The first engine's reset after each batch, as `(kind, weights to load or None)`."""
+
+    argument: str = ""
+    """The entry of `REQUEST_ARGUMENTS` with which some requests are sent."""
 
     @property
     def family(self):
@@ -188,6 +218,23 @@ def draw_sharded_mtp(seed):
     """MLA with MTP on one and two ranks. Two consecutive seeds cover both directions."""
     engines = EngineChoice("one worker"), EngineChoice("tensor parallel")
     return Variation("mla with MTP", engines[::-1] if seed % 2 else engines, "mtp", {"shards": 1})
+
+
+def draw_request_arguments(seed):
+    """Requests with an argument that changes their scheduling, on two equal engines.
+
+    Consecutive seeds cover `ARGUMENT_CASES`. Later rounds draw the model and the path too.
+    """
+    rng = random.Random(f"argument {seed}")
+    argument, model, extra = ARGUMENT_CASES[seed % len(ARGUMENT_CASES)]
+    if seed >= len(ARGUMENT_CASES):
+        model = rng.choice(["full", "window", "mla"])
+        extra = rng.choice([{}, POOL]) | {"offload_prompt_only": rng.random() < 0.5}
+    flags = {"async_scheduling": seed % 2 == 1}
+    if argument == "priority":
+        flags["scheduling_policy"] = "priority"
+    engine = EngineChoice("one worker", flags)
+    return Variation(model, (engine, engine), extra=extra, argument=argument)
 
 
 def _draw_flags(rng, task, family):

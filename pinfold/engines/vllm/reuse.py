@@ -72,7 +72,11 @@ OTHER_ARGUMENTS: Final = frozenset(
         "kv_hints",
     }
 )
-"""The arguments of vLLM's `Request` that do not change its KV."""
+"""The arguments of vLLM's `Request` that do not change its KV.
+
+Some change its scheduling or its blocks. The seeds of `draw_request_arguments` compare the tokens
+of such requests with those of an engine without a cache.
+"""
 CONTENT_HASH: Final = re.compile(r"(content:)?([0-9a-f]{64}){1,2}")
 """The name of a multimodal input that vLLM has hashed, unlike a counter or a client's UUID."""
 COUNTED_MEDIA: Final = (
