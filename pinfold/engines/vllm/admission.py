@@ -85,7 +85,7 @@ class Admission:
             return lookup.is_hit(chunk) or self._pool._policy.get(chunk) is not None
 
         start = computed_tokens - computed_tokens % self._chunk_tokens
-        limit = start + self.tokens_max
+        limit: int = start + self.tokens_max
         # With a window or a state, vLLM's hit ends before the last token.
         end: int = min(limit, request.num_tokens - bool(self._window_rows))
         for sequence in lookup.sequences:
