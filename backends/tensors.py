@@ -138,6 +138,17 @@ def is_dense(tensor: Any) -> bool:
     )
 
 
+def view_storage_bytes(tensor: Any) -> Any:
+    """Return the tensor's range of its storage. Making it contiguous would take memory."""
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    length = last + 1 if tensor.numel() else 0
+    width = tensor.element_size()
+    data = torch.empty(0, dtype=torch.uint8, device=tensor.device)
+    return data.set_(
+        tensor.untyped_storage(), tensor.storage_offset() * width, (length * width,), (1,)
+    )
+
+
 def get_zero_copy_view(tensor: Any) -> memoryview | None:
     """Return a zero-copy view of the tensor's bytes.
 

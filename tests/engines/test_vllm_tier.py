@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 from contextlib import ExitStack
 from dataclasses import fields
 from functools import partial
@@ -41,7 +42,8 @@ class TieringManagerHarness:
             each.name: int("size" in each.name) for each in fields(config.OffloadingParallelConfig)
         }
         parallel |= {name: workers for name in parallel if name.endswith(("world_size", "tp_size"))}
-        tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"} | options
+        tier = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm", "revision": "1"}
+        tier |= options
         spec = TieringOffloadingSpec(
             config.OffloadingConfig(
                 groups=(config.OffloadingGroupConfig(16, ("l0", "l1"), 0),),
@@ -210,14 +212,15 @@ def test_chunks_stored_in_older_format_are_not_found(tiering_manager_factory, mo
     assert tiering_manager_factory().load() == []
 
 
-def test_vllm_tier_without_revision_warns(tiering_manager_factory, caplog, monkeypatch):
+def test_vllm_tier_without_revision_is_private(tiering_manager_factory, caplog, monkeypatch):
     from pinfold.engines.vllm.model import log
 
     monkeypatch.setattr(log, "handlers", [caplog.handler])
-    tiering_manager_factory({"revision": "1"})
-    assert "cannot identify" not in caplog.text
     tiering_manager_factory()
-    assert "cannot identify the weights" in caplog.text
+    assert "cannot identify" not in caplog.text
+    assert tiering_manager_factory({"revision": ""}).store()
+    assert tiering_manager_factory({"revision": ""}).load() == []
+    assert re.search("not sharing KV with other engines: .*set the option revision", caplog.text)
     assert "untested" not in caplog.text
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 import torch
 
 from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
+from pinfold.backends.tensors import view_storage_bytes
 from pinfold.engines.identity.model import hash_json_value
 
 SLICE_BYTES: Final = 8 * 2**20
@@ -108,12 +109,6 @@ def _list_plain_tensors(weight: Any) -> Iterator[Any]:
 
 
 def _checksum_slices(tensor: Any, host: Any) -> Iterator[int]:
-    """Read the tensor's range of its storage. Making it contiguous would take device memory."""
-    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
-    width = tensor.element_size()
-    data: Any = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(
-        tensor.untyped_storage(), tensor.storage_offset() * width, ((last + 1) * width,), (1,)
-    )
-    for part in data.split(SLICE_BYTES):
+    for part in view_storage_bytes(tensor).split(SLICE_BYTES):
         on_host = part if part.device.type == "cpu" else host[: len(part)].copy_(part)
         yield from compute_checksums(fastest_checksum_name(), [memoryview(on_host.numpy())])
