@@ -38,11 +38,20 @@ def add_lora(engine, lora, load_inplace=False):
     assert engine.llm.llm_engine.add_lora(make_request(*lora, load_inplace=load_inplace))
 
 
-def ask_with_load_inplace(engine, prompt):
+def remove_lora(engine, lora):
+    number, _ = lora
+    assert engine.llm.llm_engine.remove_lora(number)
+
+
+def call_with_load_inplace(engine, lora, method, *arguments):
     """vLLM 0.32's server sets the flag in every request after such a load."""
-    request = make_request(*prompt["lora"], load_inplace=True)
+    request = make_request(*lora, load_inplace=True)
     with patch("tests.engines.engine_process.make_lora_request", return_value=request):
-        return engine.ask(prompt)
+        return getattr(engine, method)(*arguments)
+
+
+def ask_with_load_inplace(engine, prompt):
+    return call_with_load_inplace(engine, prompt["lora"], "ask", prompt)
 
 
 def pretend_hub_is_online(_engine, is_online):

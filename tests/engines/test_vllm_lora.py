@@ -15,7 +15,9 @@ from tests.engines.lora_probes import (
     HubCache,
     add_lora,
     ask_with_load_inplace,
+    call_with_load_inplace,
     pretend_hub_is_online,
+    remove_lora,
 )
 from tests.engines.variations import LAYOUTS
 
@@ -180,6 +182,21 @@ def test_request_with_load_inplace_is_named_by_what_it_reads(engines, lora):
     assert other.check(first) == ALL
 
 
+def test_delayed_request_with_load_inplace_does_not_bring_its_adapter_back(engines, lora, tmp_path):
+    one, other = engines
+    replacement = lora[0], make_lora(tmp_path / "v2", 2)
+    [old] = make_prompts(lora, 1)
+    new = {"tokens": next(PROMPTS)[:30], "lora": replacement}
+    other.ask(old)
+    expected = other.run(call_with_load_inplace, replacement, "ask", new, None, None, None, 30)
+    one.run(call_with_load_inplace, lora, "add_requests", [old], 1)
+    [request] = one.run(call_with_load_inplace, replacement, "add_requests", [new], 30)
+    assert one.run_steps(None)[request]["tokens"] == expected["tokens"]
+    [prompt] = make_prompts(replacement, 1)
+    one.run(ask_with_load_inplace, prompt)
+    assert other.check(prompt) == ALL
+
+
 def test_hub_adapter_is_named_by_the_commit_that_was_read(engines, hub):
     one, other = engines
     number = next(IDS)
@@ -208,10 +225,11 @@ def test_first_request_trusts_the_hub_cache_only_offline(request, engines, hub, 
     assert (other.check(first), other.check(second)) == (cached, ALL)
 
 
-def test_adapter_is_shared_again_after_a_weight_update_has_removed_it(engines, model, lora):
+def test_removed_adapter_is_read_again_and_shared_after_a_weight_update(engines, model, lora):
     one, other = engines
     (first, second) = make_prompts(lora, 2)
     one.ask(first)
     make_lora(lora[1], 2)
+    one.run(remove_lora, lora)
     assert one.reload_weights(model, "plain")
     assert (one.check(first), one.check(second), other.check(second)) == (0, 0, ALL)

@@ -28,8 +28,8 @@ FAILED: Final = Content.unknown("it failed to load")
 DIFFERING: Final = Content.unknown("the workers have read different files")
 ON_HUB: Final = Content.unknown("the hub may have a newer commit")
 MIXED: Final = Content.unknown(
-    "its name and path have had other weights, whose KV vLLM may still hold; reset the prefix "
-    "cache, or give each version its own path"
+    "that name and path have had other weights, whose KV vLLM may still hold; if they stay in use, "
+    "reset the prefix cache"
 )
 
 
@@ -95,25 +95,31 @@ class LoraAdapters:
 
     def load_for_step(self, step: Any, requests: Mapping[str, Any]) -> None:
         """Make the workers read now what they would read in this step."""
-        scheduled = [requests[each].lora_request for each in step.num_scheduled_tokens]
-        loras = [each for each in scheduled if each is not None]
-        replacing = [
-            each
-            for each in step.scheduled_new_reqs
-            if each.lora_request is not None and each.lora_request.load_inplace
-        ]
-        if replacing or any(each.lora_int_id not in self._loaded for each in loras):
-            loads = {each.lora_int_id: replace(each, load_inplace=False) for each in loras}
-            loads |= {each.lora_request.lora_int_id: each.lora_request for each in replacing}
-            # The loaded ones come first, which keeps the others from evicting them.
-            order = sorted(loads, key=lambda number: number not in self._loaded)
-            self._load([loads[number] for number in order])
-        for each in replacing:
-            # With the flag, the workers would read the files again in each of the request's steps.
-            if each.lora_request.lora_int_id in self._loaded:
-                each.lora_request = replace(each.lora_request, load_inplace=False)
+        scheduled = [requests[each] for each in step.num_scheduled_tokens]
+        with_lora = [each for each in scheduled if each.lora_request is not None]
+        # A step has one adapter for each ID. A load can delay a request, so the latest decides.
+        with_lora.sort(key=lambda each: (each.lora_request.load_inplace, each.arrival_time))
+        loras = [each.lora_request for each in with_lora]
+        by_id = {each.lora_int_id: each for each in loras}
+        unread = [each for each in by_id.values() if self._must_read(each)]
+        if unread:
+            # These come first, which keeps the others from evicting them.
+            held = [_clear_inplace(each) for each in by_id.values() if not self._must_read(each)]
+            self._load([*held, *unread])
+        for each in step.scheduled_new_reqs:
+            # With the flag, a worker would read the files in its step, unseen by the scheduler.
+            if each.lora_request is not None and each.lora_request.lora_int_id in self._loaded:
+                each.lora_request = _clear_inplace(each.lora_request)
         for lora in loras:
             self._record_use(lora, self._loaded.get(lora.lora_int_id, FAILED))
+
+    def _must_read(self, lora: Any) -> bool:
+        loaded = self._loaded.get(lora.lora_int_id)
+        if loaded is None:
+            return True
+        return lora.load_inplace and (
+            loaded.weights is None or loaded != self._predict_content(lora)
+        )
 
     def _load(self, loras: list[Any]) -> None:
         first, *others = self._call_workers(load_and_report, loras)
@@ -146,8 +152,14 @@ class LoraAdapters:
         self._in_cache[key] = content
         if content.weights is None:
             log.warning(
-                "pinfold: not caching requests with the LoRA adapter %s: %s",
+                "pinfold: not caching requests with the LoRA adapter %s at %s: %s",
                 lora.lora_name,
+                lora.lora_path,
                 content.problem,
             )
         return content.weights is not None
+
+
+def _clear_inplace(lora: Any) -> Any:
+    """Return a copy, because the caller's object may belong to further requests."""
+    return replace(lora, load_inplace=False)
