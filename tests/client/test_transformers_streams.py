@@ -124,6 +124,18 @@ def test_slow_store_goes_on_after_the_end(cache, monkeypatch, limit_s, timeout_s
     assert ask(cached, chat[0].tolist()).hit == 128
 
 
+def test_streamer_without_a_timeout_stays_in_the_callers_thread(cache, monkeypatch):
+    monkeypatch.setattr(streams, "END_DELAY_MAX_S", 0)
+    cached = make_prefix_cache(build_model("Llama-3"), cache)
+    streamer = Recorder()
+    del streamer.timeout
+    monkeypatch.setattr(streams, "Thread", lambda **_: pytest.fail("a thread could end the stream"))
+    seen = []
+    run_before_stores(monkeypatch, cache, lambda: seen.append(streamer.ended.is_set()))
+    cached.generate(**OPTIONS, streamer=streamer)
+    assert (seen, streamer.ending_threads) == ([False], [threading.current_thread()])
+
+
 @pytest.mark.parametrize("timeout_s", [None, "never", 0.001, 1, 2, 2.5, 60])
 def test_end_waits_at_most_two_seconds_and_less_than_the_timeout(monkeypatch, timeout_s):
     waits = []
