@@ -18,6 +18,7 @@ import torch
 
 import pinfold
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.architectures import add_probe
 from tests.support.cuda_double import IS_REAL
 
 DEVICE = "cuda" if IS_REAL else "cpu"
@@ -128,6 +129,17 @@ def test_next_turn_loads_the_reply(cache, prompt, reply, hit):
     assert count_hit_tokens(cached, torch.cat([chat, PROMPT[:, :6]], 1)) == hit
 
 
+def test_positional_arguments_are_those_of_the_model(cache):
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    processors = [lambda _, scores: scores.roll(1)]
+    expected = cached.model.generate(PROMPT, None, processors, max_new_tokens=3)
+    for hit in 0, 128:
+        assert torch.equal(cached.generate(PROMPT, None, processors, max_new_tokens=3), expected)
+        assert cached.cached_tokens == hit
+    with pytest.raises(TypeError, match="multiple values for argument 'logits_processor'"):
+        cached.generate(PROMPT, None, processors, logits_processor=processors)
+
+
 def test_keys_and_values_of_different_shapes_are_cached(cache):
     model = make_tiny_model("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
     cached = make_prefix_cache(model, cache)
@@ -137,7 +149,8 @@ def test_keys_and_values_of_different_shapes_are_cached(cache):
 def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
     cached = make_prefix_cache(make_tiny_model(), cache)
     lengths = []
-    monkeypatch.setattr(
+    add_probe(
+        monkeypatch,
         torch.nn.Embedding,
         "forward",
         lambda self, ids: lengths.append(ids.shape[1]) or self.weight[ids],
@@ -195,6 +208,7 @@ def test_changed_weights_cause_a_cache_miss(cache):
         lambda: None,
         lambda: weight.detach()[0, 1].add_(1),
         lambda: weight.data.mul_(2),
+        lambda: weight.data[0, 1].add_(1),
         lambda: (weight.data[0, 1].add_(1), cached.refresh()),
         cached.model.double,
     ):
@@ -227,20 +241,15 @@ def test_each_lora_adapter_has_its_own_prefixes(cache):
     assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
 
 
-def stamp_only_identity(tensor):
-    stamp = import_module("pinfold.engines.identity.live_weights").Stamp
-    return stamp(id(tensor), 0, 0, tensor.dtype, (), "")
+def ignore_bytes(tensors):
+    return [""] * len(tensors)
 
 
 @pytest.mark.parametrize(
     ("name", "fault", "test"),
     [
         ("SWITCHES", (), test_each_lora_adapter_has_its_own_prefixes),
-        (
-            "_fingerprint_tensor_for_change_detection",
-            stamp_only_identity,
-            test_changed_weights_cause_a_cache_miss,
-        ),
+        ("compute_tensor_checksums", ignore_bytes, test_changed_weights_cause_a_cache_miss),
     ],
 )
 def test_weight_change_tests_fail_if_fingerprint_omits_a_part(
@@ -272,10 +281,13 @@ def read_examples(page, name="HuggingFaceTB/SmolLM2-135M-Instruct"):
 @pytest.mark.usefixtures("own_fingerprints")
 def test_guides_questions_and_chat_hit(tmp_path, monkeypatch, capsys):
     lines = iter(["Is it open at noon? " * 8, "And at ten?", ""])
-    questions, chat, _images = read_examples("docs/engines/transformers.md")
+    questions, stream, chat, _images = read_examples("docs/engines/transformers.md")
     monkeypatch.chdir(tmp_path)
-    exec(questions + chat, {"input": lambda _: next(lines)})  # noqa: S102
-    assert re.findall(r"(\d+) tokens cached", capsys.readouterr().out) == ["0", "128", "128", "192"]
+    exec(questions + stream + chat, {"input": lambda _: next(lines)})  # noqa: S102
+    output = capsys.readouterr().out
+    assert re.findall(r"(\d+) tokens cached", output) == ["0", "128", "128", "128", "192"]
+    _, first_reply, *_ = output.splitlines()
+    assert output.count(first_reply) == 2, "the stream repeats the first question"
 
 
 @pytest.mark.slow

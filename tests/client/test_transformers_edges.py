@@ -21,7 +21,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     short_pieces,
     single_torch_thread,
 )
-from tests.support.architectures import ask, build_model, draw_tokens, make_inputs
+from tests.support.architectures import add_probe, ask, build_model, draw_tokens, make_inputs
 from tests.support.waiting import wait_until
 
 CHUNK = 4
@@ -143,7 +143,7 @@ def record_passes(monkeypatch, model):
         passes.append(ids.shape[1])
         return forward(self, ids)
 
-    monkeypatch.setattr(kind, "forward", record)
+    add_probe(monkeypatch, kind, "forward", record)
     return passes
 
 
@@ -211,7 +211,7 @@ def test_each_loaded_layer_is_freed_before_the_next_is_copied(cache, monkeypatch
         return forward(self, hidden)
 
     monkeypatch.setattr(layers.TensorFormat, "allocate", allocate_and_track)
-    monkeypatch.setattr(mlp, "forward", count_and_forward)
+    add_probe(monkeypatch, mlp, "forward", count_and_forward)
     cached.generate(**make_inputs(prompt), max_new_tokens=1)
     assert remaining == [6, 4, 2, 0] + [0] * 4  # the last token has a pass of its own
 

@@ -76,33 +76,36 @@ def test_second_question_skips_the_encoder(tmp_path, monkeypatch, name, caplog):
 
 
 def list_other_images(viewer):
-    """Yield prompts that differ from `HEAD, CAT, DOG, FIRST` in one thing."""
+    """Yield variants of `HEAD, CAT, DOG, FIRST`, each with its number of leading equal images."""
     prompt = viewer.make_prompt(HEAD, CAT, DOG, FIRST)
-    for place in 0, -1:
+    kind = viewer.model.config.model_type
+    for equal_images in 0, 1:
         pixels = prompt.inputs["pixel_values"].clone()
-        value = pixels.view(-1)[place]
+        value = pixels.view(-1)[equal_images * pixels.numel() // 2]
         value.copy_(value.nextafter(value + 1))
-        yield prompt.replace_inputs(pixel_values=pixels)
-    yield viewer.make_prompt(HEAD, DOG, CAT, FIRST)
-    yield viewer.make_prompt(HEAD, CAT, FIRST)
-    yield viewer.make_prompt([*HEAD[:-1], 1], CAT, DOG, FIRST)
-    if viewer.model.config.model_type not in ("llava", "gemma3"):
+        yield prompt.replace_inputs(pixel_values=pixels), equal_images
+    yield viewer.make_prompt(HEAD, DOG, CAT, FIRST), 0
+    yield viewer.make_prompt(HEAD, CAT, FIRST), 1
+    yield viewer.make_prompt([*HEAD[:-1], 1], CAT, DOG, FIRST), 0
+    if kind not in ("llava", "gemma3"):
         turned = viewer.make_prompt(HEAD, CAT, Image(DOG.seed, DOG.width, DOG.height), FIRST)
         assert turned.tokens == prompt.tokens
         assert torch.equal(turned.inputs["pixel_values"], prompt.inputs["pixel_values"])
-        yield turned
-    if viewer.model.config.model_type.startswith("gemma"):
+        yield turned, 1
+    if kind.startswith("gemma"):
         (name,) = (name for name in prompt.inputs if "token_type" in name)
-        yield prompt.replace_inputs(**{name: 0 * prompt.inputs[name]})
-        yield prompt.replace_inputs(**{name: None})
+        yield prompt.replace_inputs(**{name: 0 * prompt.inputs[name]}), 0
+        yield prompt.replace_inputs(**{name: None}), 0
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_other_pixel_order_or_grid_shares_nothing(view, name):
+def test_other_pixel_order_or_grid_shares_only_what_precedes_it(view, name):
     viewer = view(name)
     prompt = viewer.make_prompt(HEAD, CAT, DOG, FIRST)
+    viewer.ask(viewer.make_prompt(HEAD, CAT, SECOND), reply=1)  # a recurrent state after one image
     viewer.ask(prompt, reply=1)
-    assert not any(viewer.ask(other, reply=1).hit for other in list_other_images(viewer))
+    for other, equal_images in list_other_images(viewer):
+        assert viewer.ask(other, reply=1).hit == equal_images * prompt.images[0].end
     assert ask(viewer.cached, prompt.tokens, tolerance=ROUNDING).hit == 0
     strided = prompt.inputs["pixel_values"].mT.contiguous().mT
     assert viewer.ask(prompt.replace_inputs(pixel_values=strided)).hit == prompt.end
@@ -148,7 +151,7 @@ def check_drawn_calls(view, monkeypatch, name, seed):
             with monkeypatch.context() as patch:
                 patch.setattr(Transfers, "load", load_some if is_damaged else load)
                 answer = viewer.ask(prompt, reply=rng.randint(1, 8), **rng.choice(MODES))
-            assert is_damaged or bool(answer.hit) == bool(turn)
+            assert is_damaged or (answer.hit >= prompt.end) == bool(turn)
             chat = answer.tokens[prompt.end + 1 :]
 
 
@@ -164,6 +167,75 @@ def test_more_drawn_calls_equal_the_plain_model(view, monkeypatch, name, seed):
     check_drawn_calls(view, monkeypatch, name, seed)
 
 
+def check_drawn_conversation(view, name, seed):
+    """Each turn adds text and up to two images, to the whole chat or to an earlier turn's."""
+    rng = random.Random(f"conversation {name} {seed}")
+    viewer = view(name, chunk_tokens=rng.choice([3, 7, CHUNK, 64]))
+    chats = [[]]
+    for _ in range(5):
+        earlier = rng.choice([chats[-1], rng.choice(chats)])
+        added = []
+        for _ in range(rng.choice([0, 1, 1, 2]) or not earlier):
+            added.append(draw_tokens(rng.choice([0, 1, rng.randint(2, 40)]), rng.getrandbits(32)))
+            added.append(Image(rng.getrandbits(32), rng.randint(1, 8), rng.randint(2, 8)))
+        added.append(draw_tokens(rng.randint(1, 20), rng.getrandbits(32)))
+        prompt = viewer.make_prompt(*earlier, *added)
+        answer = viewer.ask(prompt, reply=rng.randint(1, 8), **rng.choice(MODES))
+        known = sum(isinstance(part, Image) for part in earlier)
+        assert viewer.encoded == list(range(known, len(prompt.images)))
+        chats.append([*earlier, *added, answer.tokens[len(prompt.tokens) :]])
+
+
+@pytest.mark.parametrize("name", MULTIMODAL)
+def test_conversation_encodes_only_its_new_images(view, name):
+    check_drawn_conversation(view, name, seed=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("name", MULTIMODAL)
+def test_more_conversations_encode_only_their_new_images(view, name, seed):
+    check_drawn_conversation(view, name, seed)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_text_before_the_first_image_hits(view, name):
+    viewer = view(name)
+    instruction = draw_tokens(3 * CHUNK + 2, seed=5)
+    viewer.ask(viewer.make_prompt(instruction, CAT, FIRST))
+    assert viewer.ask(viewer.make_prompt(instruction, DOG, FIRST)).hit == 3 * CHUNK
+    assert ask(viewer.cached, instruction + FIRST, tolerance=ROUNDING).hit == 3 * CHUNK
+
+
+def test_added_image_of_one_token_is_not_encoded_alone(view):
+    viewer = view("Ministral-3")
+    viewer.ask(viewer.make_prompt(HEAD, CAT, FIRST))
+    prompt = viewer.make_prompt(HEAD, CAT, FIRST, Image(2, 1, 1), FIRST)
+    assert [viewer.ask(prompt).hit for _ in range(2)] == [0, prompt.end]
+
+
+def test_larger_image_that_pads_an_earlier_one_keeps_its_hit(view):
+    viewer = view("Ministral-3")
+    first = viewer.make_prompt(HEAD, CAT, FIRST)
+    unpadded = first.inputs["pixel_values"][..., : 8 * CAT.height, : 8 * CAT.width]
+    viewer.ask(first.replace_inputs(pixel_values=unpadded))
+    assert viewer.ask(viewer.make_prompt(HEAD, CAT, FIRST, Image(2, 8, 8), FIRST)).hit == first.end
+
+
+@pytest.mark.parametrize("name", ["Idefics3", "Gemma-3-4B"])
+def test_images_without_text_between_them_hit_only_together(view, name):
+    viewer = view(name)
+    viewer.ask(viewer.make_prompt(HEAD, CAT, FIRST))
+    prompt = viewer.make_prompt(HEAD, CAT, DOG, FIRST)
+    (cat, dog) = prompt.images
+    keep = [place for place in range(len(prompt.tokens)) if not cat.end <= place < dog.start]
+    tokens = [prompt.tokens[place] for place in keep]
+    types = {name: each[:, keep] for name, each in prompt.inputs.items() if "token_type" in name}
+    options = prompt.inputs | types | TEXT_ONLY | {"tolerance": ROUNDING}
+    hits = [ask(viewer.cached, tokens, **options).hit for _ in range(2)]
+    assert hits == [0, prompt.end - (dog.start - cat.end)]
+
+
 @pytest.mark.parametrize(("name", "chunks"), [("Idefics3", 2), ("Gemma-3-4B", 2), ("Qwen3.5", 1)])
 def test_next_turn_loads_the_text_after_the_image(view, name, chunks):
     viewer = view(name)
@@ -174,7 +246,7 @@ def test_next_turn_loads_the_text_after_the_image(view, name, chunks):
 
 
 @pytest.mark.parametrize("name", ["Gemma-3-4B", "Qwen3.5"])
-def test_hit_that_ends_within_the_images_is_a_miss(view, cache, monkeypatch, name):
+def test_hit_that_ends_within_an_image_ends_before_it(view, cache, monkeypatch, name):
     viewer = view(name, chunk_tokens=4)
     prompt = viewer.make_prompt(HEAD, CAT, FIRST)
     viewer.ask(prompt)
@@ -186,7 +258,7 @@ def test_hit_that_ends_within_the_images_is_a_miss(view, cache, monkeypatch, nam
             "find_prefix",
             lambda *arguments, **options: min(find_prefix(*arguments, **options), chunks - 1),
         )
-        assert viewer.ask(prompt).hit == 0
+        assert viewer.ask(prompt).hit == len(HEAD) // 4 * 4
     assert viewer.ask(prompt).hit >= prompt.end
 
 
@@ -306,7 +378,7 @@ def make_batch(model):
 
 
 def make_video(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     video = {
         "pixel_values_videos": inputs["pixel_values"],
         "video_grid_thw": inputs["image_grid_thw"],
@@ -316,36 +388,36 @@ def make_video(model):
 
 
 def make_image_and_video(model):
-    tokens, inputs = make_prompt(model, HEAD, DOG, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, DOG, FIRST)
     (video_tokens,), video = make_video(model)
     types = torch.cat([video["mm_token_type_ids"], inputs["mm_token_type_ids"]], 1)
     return [video_tokens + tokens], inputs | video | {"mm_token_type_ids": types}
 
 
 def make_audio(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     return [tokens], inputs | {"input_features": torch.ones(1, 4, 8)}
 
 
 def make_ending_in_an_image(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT)
     return [tokens[:-1]], inputs
 
 
 def make_types_beyond_the_image(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     inputs["token_type_ids"][0, len(HEAD) :] = 1
     return [tokens], inputs
 
 
 def make_no_types(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     del inputs["mm_token_type_ids"]
     return [tokens], inputs
 
 
 def make_other_feature_layer(model):
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     return [tokens], inputs | {"vision_feature_layer": -1}
 
 
@@ -353,7 +425,7 @@ def make_own_attention(model):
     library = import_module("transformers")
     library.AttentionInterface.register("copied", library.AttentionInterface()["sdpa"])
     model.set_attn_implementation({"vision_config": "copied"})
-    tokens, inputs = make_prompt(model, HEAD, CAT, FIRST)
+    tokens, inputs, _ = make_prompt(model, HEAD, CAT, FIRST)
     return [tokens], inputs
 
 

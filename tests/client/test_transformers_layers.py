@@ -112,7 +112,7 @@ def test_bfloat16_hit_in_inference_mode_is_close(cache, name):
 
 
 @pytest.mark.parametrize("name", ["Qwen3-VL", "Qwen3.5"])
-def test_image_shares_nothing_with_text_and_leaves_no_offset(cache, name):
+def test_image_shares_its_earlier_text_and_leaves_no_offset(cache, name):
     cached = wrap_model(name, cache)
     ask(cached, FIRST)
     prompt = [*FIRST, 292, *[IMAGE_TOKEN] * 16, 293, 6]
@@ -121,7 +121,7 @@ def test_image_shares_nothing_with_text_and_leaves_no_offset(cache, name):
         "pixel_values": torch.randn(64, 96),
         "image_grid_thw": torch.tensor([[1, 8, 8]]),
     }
-    assert ask(cached, prompt, **image).hit == 0
+    assert ask(cached, prompt, **image).hit == 128
     assert ask(cached, FIRST, mm_token_type_ids=0 * torch.tensor([FIRST])).hit == 128
 
 
@@ -149,6 +149,12 @@ def test_longrope_hits_and_stores_only_in_its_short_range(cache, name):
     assert ask(cached, long[:-3], reply=14).hit == 0
     assert [ask(cached, prompt).hit for prompt in (long, long[:-1], long[:40])] == [0, 192, 32]
     assert sum(len(group.spec.chunks) for group in list_groups(cache)) == SHORT_RANGE // CHUNK
+
+
+def test_phi_3_reports_no_hit_that_it_discards(cache):
+    cached = wrap_model("Phi-3-mini", cache, original_max_position_embeddings=SHORT_RANGE)
+    long = draw_tokens(SHORT_RANGE + 1, seed=0)
+    assert [ask(cached, prompt).hit for prompt in (long[:40], long, long[:40])] == [0, 0, 32]
 
 
 @pytest.mark.parametrize("name", ["Gemma-3-1B", "LFM2"])
@@ -196,7 +202,7 @@ def test_only_the_last_window_of_a_hit_goes_to_the_device():
     described = layers.CacheFormat(model(torch.tensor([[5]])).cache)
     for pair in described.kv.values():
         pair[:] = [each._replace(device=torch.device("meta")) for each in pair]
-    loaded, _ = described.allocate_kv(10, CHUNK)
+    loaded, _ = described.allocate_kv(list(range(0, 11 * CHUNK, CHUNK)))
     assert [keys.is_cpu for keys, _ in loaded] == [True, False] * 2
     past = import_module("transformers").DynamicCache(config=model.config)
     described.restore_kv(past, loaded, 160)

@@ -30,7 +30,7 @@ OPTIONS = TEXT_ONLY | {
 def continue_chat(model, generator, inputs):
     """Return the logits of a second turn, which continues from the first one's cache."""
     if hasattr(model.base_model, "rope_deltas"):  # an earlier chat leaves its offset on the model
-        tokens, image = make_prompt(model, Image(9, 6, 6), [5])
+        tokens, image, _ = make_prompt(model, Image(9, 6, 6), [5])
         model.generate(**make_inputs(tokens), **image, max_new_tokens=1)
     torch.manual_seed(1)
     first = generator.generate(**inputs, **OPTIONS)
@@ -71,5 +71,5 @@ def test_cache_of_a_padded_batch_continues(cache, name):
 @pytest.mark.parametrize("name", list_architectures("Qwen3-VL", "Qwen3.5", among=MULTIMODAL))
 def test_cache_of_an_image_continues(cache, name):
     model = build_seeing_model(name)
-    tokens, image = make_prompt(model, [5], Image(1), DOCUMENT)
+    tokens, image, _ = make_prompt(model, [5], Image(1), DOCUMENT)
     check_continuation(cache, model, make_inputs(tokens) | image)

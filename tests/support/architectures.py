@@ -300,6 +300,18 @@ def ask(cached, *rows, reply=2, tolerance=1e-5, **options):
     return Answer(cached.cached_tokens, output.sequences[0].tolist())
 
 
+def add_probe(monkeypatch, kind, name, method):
+    """Replace a method by one that only observes, and that `PrefixCache` therefore accepts."""
+    patches = import_module("pinfold.engines.transformers.patches")
+    is_replaced = patches._is_replaced
+    monkeypatch.setattr(kind, name, method)
+    monkeypatch.setattr(
+        patches,
+        "_is_replaced",
+        lambda owner, name, value: value is not method and is_replaced(owner, name, value),
+    )
+
+
 class CallAtToken:
     """A streamer that calls each function after the reply's token with that number, from 1."""
 

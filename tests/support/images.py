@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import torch
 
-from tests.support.architectures import ARCHITECTURES, IMAGE_TOKEN, ask, build_model
+from tests.support.architectures import ARCHITECTURES, IMAGE_TOKEN, add_probe, ask, build_model
 
 MULTIMODAL = [name for name, each in ARCHITECTURES.items() if each.wrapper is not None]
 IMAGE_START = 292
@@ -60,10 +60,20 @@ def process_image(kind, image):
     return 64, {"pixel_values": draw(1, 3, 32, 32)}
 
 
+class PlacedImage(NamedTuple):
+    """An image's tokens in a prompt, and two of its random values, by which a test knows it."""
+
+    start: int
+    end: int
+    first_value: float
+    second_value: float
+
+
 class ImagePrompt(NamedTuple):
     tokens: list[int]
     inputs: dict[str, torch.Tensor]
     """The arguments besides the tokens and their mask."""
+    images: list[PlacedImage]
 
     @property
     def end(self):
@@ -79,9 +89,12 @@ def make_prompt(model, *parts):
     kind = model.config.model_type
     tokens = []
     images = []
+    placed = []
     for part in parts:
         if isinstance(part, Image):
             count, inputs = process_image(kind, part)
+            values = inputs["pixel_values"].flatten()[1:3].tolist()
+            placed.append(PlacedImage(len(tokens) + 1, len(tokens) + 1 + count, *values))
             tokens += [IMAGE_START, *[IMAGE_TOKEN] * count, IMAGE_END]
             images.append(inputs)
         else:
@@ -92,37 +105,47 @@ def make_prompt(model, *parts):
     if kind.startswith(("qwen", "gemma")):
         name = "token_type_ids" if kind == "gemma3" else "mm_token_type_ids"
         inputs[name] = (torch.tensor([tokens]) == IMAGE_TOKEN).long()
-    return ImagePrompt(tokens, inputs)
+    return ImagePrompt(tokens, inputs, placed)
 
 
 class Viewer:
-    """Asks a `PrefixCache` about images, and counts the runs of the model's encoder."""
+    """Asks a `PrefixCache` about images, and records what the model's encoder gets."""
 
     def __init__(self, cached, monkeypatch):
         self.cached = cached
         self.model = cached.model
-        self.encodings = 0
+        self.encoded = []
+        """The places, in the last prompt, of the images that the cached call has encoded."""
+        self._encoder_inputs = []
         (owner,) = {type(each) for each in self.model.modules() if _owns_encoder(each)}
         encode = owner.get_image_features
 
         @wraps(encode)
-        def count_and_encode(*arguments, **options):
-            self.encodings += 1
-            return encode(*arguments, **options)
+        def record_and_encode(model, pixel_values, *arguments, **options):
+            self._encoder_inputs.append(pixel_values)
+            return encode(model, pixel_values, *arguments, **options)
 
-        monkeypatch.setattr(owner, "get_image_features", count_and_encode)
+        add_probe(monkeypatch, owner, "get_image_features", record_and_encode)
 
     def make_prompt(self, *parts):
         return make_prompt(self.model, *parts)
 
     def ask(self, prompt, **options):
-        """Compare with the plain model, and require that exactly the hits skip the encoder."""
-        self.encodings = 0
+        """Compare with the plain model, and require that a hit's images are not encoded."""
+        self._encoder_inputs.clear()
         options = {"tolerance": ROUNDING} | TEXT_ONLY | prompt.inputs | options
         answer = ask(self.cached, prompt.tokens, **options)
-        plain_encodings = 1
-        assert self.encodings - plain_encodings == (0 if answer.hit else 1)
-        assert answer.hit == 0 or answer.hit >= prompt.end
+        *passes, _plain = self._encoder_inputs
+        self.encoded = [
+            number
+            for pixels in passes
+            for number, image in enumerate(prompt.images)
+            if (pixels == image.first_value).any() and (pixels == image.second_value).any()
+        ]
+        assert self.encoded == [
+            n for n, image in enumerate(prompt.images) if image.end > answer.hit
+        ]
+        assert not any(image.start < answer.hit < image.end for image in prompt.images)
         return answer
 
 

@@ -1,6 +1,6 @@
 """What decides whether two engines share KV: their weights and their settings.
 
-Only `live_weights` and `weight_checksum` need torch.
+Only the modules about live weights, tensors and checksums need torch.
 """
 
 from pinfold.engines.identity.model import (

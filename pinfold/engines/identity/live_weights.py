@@ -14,14 +14,10 @@ import torch
 
 from pinfold.backends.tensors import Streams, is_dense
 from pinfold.engines.identity.model import LOG, Unidentified, hash_json_value
+from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
 from pinfold.engines.identity.tensor_hashes import TensorHasher
 from pinfold.engines.versions import require_attributes
 
-SAMPLES: Final = 16
-"""The number of values per tensor that are compared on each call.
-
-Sampling is needed because writes through `.data` bypass torch's version counter.
-"""
 SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_adapters", "scaling"})
 """Module attributes with which PEFT changes the output without changing a tensor."""
 SCRATCH: Final = ("rope_deltas", "long_inv_freq")
@@ -32,14 +28,15 @@ FOUR_BIT_TENSOR: Final = "bitsandbytes.nn.modules.Params4bit"
 
 
 class Stamp(NamedTuple):
-    """A value that changes with every write to a tensor that torch counts, and with some others."""
+    """A value that changes with a tensor's bytes, and with every write that torch counts."""
 
     identity: int
     address: int
     version: int
     dtype: torch.dtype
     shape: tuple[int, ...]
-    samples: str
+    checksum: str
+    """Torch counts no write through `.data` or NumPy, and none of a fused optimizer."""
 
 
 class Fingerprint(NamedTuple):
@@ -48,8 +45,16 @@ class Fingerprint(NamedTuple):
     stamps: dict[str, Stamp]
     switches: list[tuple[Any, dict[str, Any]]]
     """PEFT's modules, each with the values of its `SWITCHES`."""
-    revision: str = ""
-    """The name that stands for the base weights' unsampled values, or "" if all are hashed."""
+    hooks: set[int]
+    """The IDs of the model's forward hooks, which are all transformers' own."""
+    next_hook: int
+    """The ID that torch gives the next hook of any model."""
+    revision: str
+    """With a name, the digest has the checksums of the base weights instead of their hashes."""
+
+    def has_lost_hook_since(self, earlier: Fingerprint) -> bool:
+        """Return whether a hook was registered meanwhile that the model does not have now."""
+        return not self.hooks.issuperset(range(earlier.next_hook, self.next_hook))
 
     def have_adapters_switched(self) -> bool:
         """Compare only the adapter state, which is fast enough for every token."""
@@ -59,15 +64,13 @@ class Fingerprint(NamedTuple):
 class LiveWeights:
     """A fingerprint of a model's parameters, buffers and other tensors.
 
-    Each tensor is hashed once, and again when its address, version or sampled values change.
-    With `revision`, the base weights are only sampled, until one of them changes.
+    Each tensor is hashed once, and again when its address, version or checksum changes. With
+    `revision`, the base weights get only their checksums, which need no download from a device.
     """
 
     def __init__(self, model: Any, revision: str = "", *, remembers: bool = False) -> None:
         self._model = model
         self._revision = revision
-        self._named_stamps: set[Stamp] | None = None
-        """The stamps that the base weights had at first, when `revision` named them."""
         self._remembers = remembers
         self._hashes: dict[Stamp, str] = {}
 
@@ -80,8 +83,11 @@ class LiveWeights:
         modules = []
         adapter_switches = []
         peft_modules = set()
+        hooks: set[int] = set()
+        next_hook = torch.utils.hooks.RemovableHandle.next_id
         for name, module in self._model.named_modules(remove_duplicate=False):
             _check_module(module)
+            hooks.update(module._forward_hooks, module._forward_pre_hooks)
             settings = _copy_switches(module)
             if type(module).__module__.startswith("peft."):
                 peft_modules.add(name)
@@ -94,34 +100,18 @@ class LiveWeights:
             modules.append((type(module).__name__, settings))
         if not all(map(_can_hash_tensor, tensors.values())):
             raise Unidentified("the weights are offloaded, sharded or quantized")
-        stamps = {
-            name: _fingerprint_tensor_for_change_detection(tensor)
+        stamps = _stamp_tensors(tensors)
+        named = {
+            stamps[name]
             for name, tensor in tensors.items()
+            if self._revision and _is_base_weight(name, tensor, peft_modules)
         }
-        named = self._select_named_stamps(tensors, stamps, peft_modules)
         hashes = self._hash_tensors(
             {stamp: tensors[name] for name, stamp in stamps.items() if stamp not in named}
         )
-        hashes |= {stamp: f"{stamp.dtype} {stamp.shape} {stamp.samples}" for stamp in named}
+        hashes |= {stamp: f"{stamp.dtype} {stamp.shape} {stamp.checksum}" for stamp in named}
         digest = hash_json_value([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
-        return Fingerprint(digest, stamps, adapter_switches, self._revision if named else "")
-
-    def _select_named_stamps(
-        self, tensors: dict[str, Any], stamps: dict[str, Stamp], peft_modules: set[str]
-    ) -> set[Stamp]:
-        """Return the stamps of the base weights, unless `revision` is missing or out of date."""
-        if not self._revision:
-            return set()
-        base = {
-            stamps[name]
-            for name, tensor in tensors.items()
-            if isinstance(tensor, torch.nn.Parameter) and not _is_adapter(name, peft_modules)
-        }
-        if self._named_stamps is None:
-            self._named_stamps = base
-        elif self._named_stamps != base:
-            self._named_stamps = set()  # it never equals the base weights again
-        return self._named_stamps
+        return Fingerprint(digest, stamps, adapter_switches, hooks, next_hook, self._revision)
 
     def _hash_tensors(self, tensors: dict[Stamp, Any]) -> dict[Stamp, str]:
         hashes = self._hashes
@@ -141,6 +131,10 @@ class LiveWeights:
                 )
         self._hashes = {stamp: hashes[stamp] for stamp in tensors}
         return dict(self._hashes)
+
+
+def _is_base_weight(name: str, tensor: Any, peft_modules: set[str]) -> bool:
+    return isinstance(tensor, torch.nn.Parameter) and not _is_adapter(name, peft_modules)
 
 
 def _is_adapter(tensor_name: str, peft_modules: set[str]) -> bool:
@@ -210,14 +204,17 @@ def _check_peft_layer(layer: Any) -> None:
         require_attributes("PEFT", layer, "scaling", "lora_variant")
 
 
-def _fingerprint_tensor_for_change_detection(tensor: Any) -> Stamp:
-    sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
-    version = 0 if tensor.is_inference() else tensor._version
-    return Stamp(
-        id(tensor),
-        tensor.data_ptr(),
-        version,
-        tensor.dtype,
-        tuple(tensor.shape),
-        repr(sample.tolist()),  # as text, because NaN is not equal to itself
-    )
+def _stamp_tensors(tensors: dict[str, Any]) -> dict[str, Stamp]:
+    distinct = list({id(tensor): tensor for tensor in tensors.values()}.values())  # some are tied
+    stamps = {
+        id(tensor): Stamp(
+            identity=id(tensor),
+            address=tensor.data_ptr(),
+            version=0 if tensor.is_inference() else tensor._version,
+            dtype=tensor.dtype,
+            shape=tuple(tensor.shape),
+            checksum=checksum,
+        )
+        for tensor, checksum in zip(distinct, compute_tensor_checksums(distinct), strict=True)
+    }
+    return {name: stamps[id(tensor)] for name, tensor in tensors.items()}

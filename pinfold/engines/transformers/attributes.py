@@ -7,6 +7,7 @@ nor the configuration.
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
@@ -39,8 +40,10 @@ def find_edited_attributes(model: Any, defaults: Attributes) -> dict[str, object
         default = defaults.get(path, {})
         is_added = default.get("class") != attributes["class"]
         for name, value in attributes.items():
-            # An attribute that the constructor does not set is a note of a loader or a trainer.
-            if is_added or default.get(name, value) != value:
+            # An attribute that the constructor does not set is a note of a loader or a trainer,
+            # unless it takes the place of a submodule, as a function can.
+            replaces_module = f"{path}.{name}".removeprefix(".") in defaults
+            if is_added or replaces_module or default.get(name, value) != value:
                 edited[f"{path}.{name}"] = value
     return edited
 
@@ -62,6 +65,9 @@ def _describe_value(value: object) -> object:
         return value
     if isinstance(value, list | tuple):
         return list(map(_describe_value, value))
+    # A wrapper, as accelerate makes for `forward`, is bound to its module.
+    if isinstance(value, partial) and not hasattr(value, "__wrapped__"):
+        return _describe_value([value.func, value.args, sorted(value.keywords.items())])
     if isinstance(value, FunctionType | BuiltinFunctionType):
         return value.__name__
     return type(value).__name__

@@ -15,8 +15,8 @@ from typing import Any, Final
 import torch
 from attrs import evolve
 
-from pinfold.client.keys import chain_keys
-from pinfold.core.ids import Key, Layout
+from pinfold.core.ids import Key
+from pinfold.engines.transformers.chunking import Chunking
 from pinfold.engines.transformers.costs import MASK_ENTRIES_MAX, PIECE_TOKENS, is_prefix_worth_using
 from pinfold.engines.transformers.layers import (
     TOKEN_DIM,
@@ -45,16 +45,14 @@ class CachedCall:
         self._model = model
         self._prompt = prompt
         self._transfers = transfers
-        self._chunk_tokens = chunk_tokens
+        self._chunking = Chunking(chunk_tokens, prompt.images)
         self._tenant = tenant
-        self._shift = -prompt.images.end % chunk_tokens
-        """The first chunk is this much shorter, so that a chunk ends with the last image."""
         self._model_state = model.identify()
         self._format = self._model_state.format
         self._check_prompt()
         self._chain = self._make_chain(prompt.tokens)
         if self._format.states:
-            del self._chain[self._count_chunks(prompt.reusable_tokens) :]
+            del self._chain[self._chunking.count_chunks(prompt.reusable_tokens) :]
         self._past = model.make_past()
         self._histories: dict[int, WindowHistory] = {}
         self._loaded_tokens = 0
@@ -70,27 +68,18 @@ class CachedCall:
     def _check_prompt(self) -> None:
         width = self._prompt.width
         if width > (limit := self._model_state.token_limit):
-            raise Uncacheable(f"with LongRoPE, only prompts of up to {limit} tokens are cached")
+            raise Uncacheable(
+                f"with LongRoPE or Phi-3, only prompts of up to {limit} tokens are cached"
+            )
         fills_window = any(window <= width for window in self._format.windows.values())
         if any(self._prompt.paddings) and (fills_window or self._format.states):
             raise Uncacheable("padded prompts need full attention, or must fit into each window")
 
-    def _count_chunks(self, tokens: int) -> int:
-        return (tokens + self._shift) // self._chunk_tokens
-
-    def _count_tokens(self, chunks: int) -> int:
-        return max(0, chunks * self._chunk_tokens - self._shift)
-
     def _make_chain(self, tokens: list[int]) -> list[Key]:
-        filler = [0] * self._shift
-        return chain_keys(
-            filler + tokens[: self._model_state.token_limit],
-            self._model_state.identity,
-            Layout(),
-            max(1, len(self._format.kv)),
-            chunk_tokens=self._chunk_tokens,
-            tenant=self._tenant,
-            salt=self._prompt.images.digest,
+        state = self._model_state
+        blocks = max(1, len(self._format.kv))
+        return self._chunking.make_chain(
+            tokens[: state.token_limit], state.identity, blocks, self._tenant
         )
 
     def _make_state_keys(self, chunks: int) -> list[Key]:
@@ -103,7 +92,8 @@ class CachedCall:
         if self._format.kv:
             usable = self._transfers.find_prefix(self._chain, needs_state=bool(self._format.states))
             self._stored_chunks = usable
-        if not self._is_hit_worth_using(usable):
+        usable = self._choose_hit(usable)
+        if not usable:
             return 0  # the lookup has counted as a use
         state_ends = []
         if self._format.states:
@@ -111,28 +101,29 @@ class CachedCall:
             usable = max(state_ends, default=0)
         kv: list[Tensors] = []
         if self._format.kv and usable:
-            kv, buffers = self._format.allocate_kv(usable, self._chunk_tokens, self._shift)
+            kv, buffers = self._format.allocate_kv(self._chunking.list_bounds(0, usable))
             arrived = self._transfers.load(self._chain[:usable], buffers)
             if arrived < usable:
-                usable = arrived if self._is_hit_worth_using(arrived) else 0
+                usable = self._choose_hit(arrived)
                 self._stored_chunks = arrived
         if self._format.states:
             usable = self._load_last_state([end for end in state_ends if end <= usable])
-        tokens = min(self._count_tokens(usable), self._prompt.reusable_tokens)
+        tokens = min(self._chunking.count_tokens(usable), self._prompt.reusable_tokens)
         if tokens:
             self._format.restore_kv(self._past, kv, tokens)
         self._loaded_tokens = tokens
         self._prefilled_tokens = tokens
         return tokens
 
-    def _is_hit_worth_using(self, chunks: int) -> bool:
-        hit = self._count_tokens(chunks)
-        images = self._prompt.images
-        if hit < images.end or not self._is_worth_sharing():
-            return False
+    def _choose_hit(self, cached_chunks: int) -> int:
+        """Return how many of the cached chunks to use."""
+        chunks = self._chunking.round_down(cached_chunks)
+        hit = self._chunking.count_tokens(chunks)
         shared = len(self._prompt.tokens)
         config = self._model.text_config
-        return is_prefix_worth_using(config, self._format, hit, shared, images.encoder_cost)
+        encoder_cost = self._prompt.images.estimate_encoder_cost(hit)
+        saves_time = is_prefix_worth_using(config, self._format, hit, shared, encoder_cost)
+        return chunks if saves_time and self._is_worth_sharing() else 0
 
     def _is_worth_sharing(self) -> bool:
         """Return whether a batch should compute its shared tokens apart from the others."""
@@ -157,7 +148,7 @@ class CachedCall:
             states = self._format.allocate_states()
             buffers = [[view_as_block(layer)] for layer in states]
             if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
-                self._format.restore_states(self._past, states, self._count_tokens(end))
+                self._format.restore_states(self._past, states, self._chunking.count_tokens(end))
                 # A lookup counts as a use at once. A read might not before the process exits.
                 self._transfers.find_prefix(self._make_state_keys(end), needs_state=True)
                 return end
@@ -182,7 +173,7 @@ class CachedCall:
         return self._continue_prefill(generate)
 
     def _continue_prefill(self, generate: Callable[..., Any]) -> Any:
-        """Run `generate` on the rest of the prompt. Any prefix has covered all images."""
+        """Run `generate` on the rest of the prompt. Its images are in the prefix, if it has one."""
         image_inputs = {} if self._prefilled_tokens else self._prompt.images.inputs
         return generate(**image_inputs, **{self._model.cache_argument: self._past})
 
@@ -251,9 +242,11 @@ class CachedCall:
         self._histories[number].append(keys, values)
 
     def _prefill(self, end: int) -> None:
-        """Compute the shared tokens up to `end`. Only the first pass may exceed a piece."""
+        """Compute the shared tokens up to `end`. Only the first pass or an image may be long."""
         while (start := self._prefilled_tokens) < end:
             stop = min(end, start + PIECE_TOKENS) if start else end
+            if divided := self._prompt.images.find_divided(stop):
+                stop = divided.end
             self._run_pass([self._prompt.tokens], stop)
 
     def _prefill_all_but_last_piece(self) -> None:
@@ -261,6 +254,8 @@ class CachedCall:
 
         It also pays for its mask, so it gets only a few tokens of a long prompt.
         """
+        if self._prefilled_tokens:  # after a prefix, `generate` would ignore the images
+            self._prefill(self._prompt.images.end)
         width = self._prompt.width
         last_tokens = max(1, min(PIECE_TOKENS, MASK_ENTRIES_MAX // width))
         while 0 < (start := self._prefilled_tokens) < width - last_tokens:
@@ -277,20 +272,24 @@ class CachedCall:
     def _prefill_and_store_states(self) -> None:
         for end in self._choose_state_ends() if self._format.states else ():
             if self._can_store():
-                self._prefill(self._count_tokens(end))
+                self._prefill(self._chunking.count_tokens(end))
                 self._store(state_end=end)
 
     def _choose_state_ends(self) -> list[int]:
         """Return the numbers of chunks after which a later prompt is likely to continue."""
         last = len(self._chain)
-        interval = max(1, STATE_TOKENS // self._chunk_tokens)
+        interval = max(1, STATE_TOKENS // self._chunking.chunk_tokens)
         while interval > max(1, last // 2):  # a short document needs a state before its end too
             interval //= 2
         branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
-        after_images = self._count_chunks(self._prompt.images.end)
-        ends = {*range(interval, last, interval), branch, after_images, last}
-        first = max(after_images, self._count_chunks(self._loaded_tokens) + 1)
-        return sorted(end for end in ends if end >= first)
+        ends = {*range(interval, last, interval), branch, last}
+        if spans := self._prompt.images.spans:  # the next prompt may have other images, or these
+            ends |= {
+                self._chunking.count_chunks(spans[0].start),
+                self._chunking.count_chunks(spans[-1].end),
+            }
+        loaded = self._chunking.count_chunks(self._loaded_tokens)
+        return sorted(end for end in set(map(self._chunking.round_down, ends)) if end > loaded)
 
     def _can_store(self) -> bool:
         return self._transfers.can_store and not self.has_model_changed
@@ -311,8 +310,8 @@ class CachedCall:
 
     def _collect_new_chunks(self) -> list[list[Tensors]]:
         """Return the chain's unstored chunks, as far as every layer has computed them."""
-        start = self._count_tokens(self._stored_chunks)
-        end = self._count_tokens(len(self._chain))
+        start = self._chunking.count_tokens(self._stored_chunks)
+        end = self._chunking.count_tokens(len(self._chain))
         layers = []
         for number in self._format.kv:
             layer = self._past.layers[number]
@@ -327,8 +326,8 @@ class CachedCall:
                 return []
             first_row = [each[:1] for each in pair]
             layers.append(slice_tokens(first_row, start - offset, end - offset))
-        shift = 0 if start else self._shift
-        return split_into_chunks(layers, self._chunk_tokens, shift)
+        bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
+        return split_into_chunks(layers, bounds)
 
 
 def _make_state_key(chunk: Key, layer: int) -> Key:

@@ -32,8 +32,10 @@ from pinfold.engines.transformers.models import (
     find_reason_not_to_reuse,
     find_token_limit,
 )
+from pinfold.engines.transformers.patches import PatchFinder
 
 _transformers: Final[Any] = transformers  # untyped, because transformers exports its names lazily
+FULL_PRECISIONS: Final = ("none", "ieee", "highest")
 
 
 class ModelState(NamedTuple):
@@ -56,6 +58,7 @@ class LiveModel:
         self._engine = engine
         self._log = log
         self._weights = LiveWeights(model, revision, remembers=True)
+        self._patches = PatchFinder()
         # PEFT and `torch.compile` wrap the model. `generate` bypasses them, so the passes do too.
         bases = [
             each for each in model.modules() if isinstance(each, _transformers.PreTrainedModel)
@@ -97,18 +100,21 @@ class LiveModel:
         return Identity(name.model, parts, lambda: name, log=self._log)
 
     def has_changed_since(self, state: ModelState) -> bool:
-        """Return whether the identity differs, or a weight was written, even if it was restored."""
+        """Return whether the identity differs, or torch has counted a write or a hook since."""
         try:
             digest, weights, _ = self._read_identity()
         except (Uncacheable, Unidentified):
             return True
-        return digest != state.digest or weights.stamps != state.weights.stamps
+        is_written = weights.stamps != state.weights.stamps
+        return digest != state.digest or is_written or weights.has_lost_hook_since(state.weights)
 
     def _read_identity(self) -> tuple[str, Fingerprint, dict[str, Any]]:
         model = self._model
         fields = extract_model_config_fields(model.config)
         if reason := find_reason_not_to_reuse(model, fields):
             raise Uncacheable(reason)
+        if patch := self._patches.find_patch(model):
+            raise Uncacheable(f"{patch} is patched")
         weights = self._weights.fingerprint()
         device = model.device.type
         parts = {
@@ -122,6 +128,8 @@ class LiveModel:
                 for name, each in getattr(model, "peft_config", {}).items()
             },
         }
+        if precision := _describe_reduced_precision(device):
+            parts["matmul"] = precision
         if edited := find_edited_attributes(self.base, self._get_default_attributes(fields)):
             parts["attributes"] = hash_json_value(edited)
         return hash_json_value([weights.digest, parts, model.device]), weights, parts
@@ -146,7 +154,7 @@ class LiveModel:
     ) -> None:
         """Compute rows of tokens into a cache that has the `start` tokens before each.
 
-        `images` and `positions` are those of one whole row. The first pass must cover the images.
+        `images` and `positions` are those of one whole row. No pass may divide an image.
         """
         device = self._model.device
         end = start + len(rows[0])
@@ -162,9 +170,20 @@ class LiveModel:
         if start and self.text_config._attn_implementation == "sdpa":
             del optional["attention_mask"]  # combining it with the causal mask is slow
         arguments = {name: value for name, value in optional.items() if name in self._arguments}
-        if not start:
-            arguments |= images.slice_inputs(end, device)
+        arguments |= images.slice_inputs(start, end, device)
         arguments[self.cache_argument] = past
         ids = torch.tensor(rows, device=device)
         with torch.no_grad(), CompactMasks() if start else nullcontext():
             self.base(input_ids=ids, use_cache=True, **arguments)
+
+
+def _describe_reduced_precision(device: str) -> list[str]:
+    """Return the settings with which matrices are multiplied less precisely than by default."""
+    backend = torch.backends.cuda if device == "cuda" else torch.backends.mkldnn
+    matmul = getattr(backend, "matmul", None)
+    # Torch has had a setting for each backend since 2.9, and then refuses to sum them up.
+    precision = getattr(matmul, "fp32_precision", None) or torch.get_float32_matmul_precision()
+    settings = [] if precision in FULL_PRECISIONS else [precision]
+    if device == "cuda" and getattr(matmul, "allow_fp16_accumulation", False):
+        settings.append("fp16 accumulation")
+    return settings

@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Iterator
 from functools import partial
-from types import MethodType
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, Final
 
 MODEL_TYPES: Final = frozenset(
@@ -55,7 +55,9 @@ COMPILED_MODULE: Final = "torch._dynamo.eval_frame.OptimizedModule"
 MODULE_ORIGINS: Final = ("transformers.", "peft.", "torch.nn.modules.", COMPILED_MODULE)
 """The packages whose modules keep their state where the identity sees it."""
 FOUR_BIT_MODULE: Final = "bitsandbytes.nn.modules.Linear4bit"
-FUNCTION_ORIGINS: Final = frozenset({"transformers", "peft", "torch", "accelerate", "kernels"})
+FUNCTION_ORIGINS: Final = frozenset(
+    {"transformers", "peft", "torch", "accelerate", "kernels", "functools"}
+)
 """The packages whose functions a module may have as attributes, such as an activation."""
 
 
@@ -72,12 +74,17 @@ def find_reason_not_to_reuse(model: Any, fields: dict[str, Any]) -> str:
 
 
 def find_token_limit(fields: dict[str, Any]) -> int:
-    """Return LongRoPE's short range, beyond which it rotates all tokens differently."""
+    """Return LongRoPE's short range, beyond which it rotates all tokens differently.
+
+    Phi-3 discards its cache at the end of that range even without LongRoPE.
+    """
     limits: list[int] = [
         value["original_max_position_embeddings"]
         for _, value in _list_text_fields(fields)
         if isinstance(value, dict) and value.get("rope_type") == "longrope"
     ]
+    if fields.get("model_type") == "phi3":
+        limits.append(fields["original_max_position_embeddings"])
     return min(limits, default=sys.maxsize)
 
 
@@ -139,16 +146,36 @@ def _wraps_own_forward(module: Any) -> bool:
 
 
 def _is_foreign_function(function: Any) -> bool:
-    if hasattr(function, "__wrapped__") and _is_foreign_function(function.__wrapped__):
-        return True
+    if hasattr(function, "__wrapped__"):
+        if _is_foreign_function(function.__wrapped__):
+            return True
+    elif isinstance(function, partial) and not _is_plain(
+        [function.args, [*function.keywords.values()]]
+    ):
+        return True  # the identity could not have its arguments by value
     if isinstance(function, partial):
         return _is_foreign_function(function.func)
-    # Prefer the globals, because a wrapper copies the `__module__` of the function that it wraps.
-    if hasattr(function, "__globals__"):
+    return find_package(function) not in FUNCTION_ORIGINS
+
+
+def _is_plain(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, value))
+    return isinstance(value, bool | int | float | str | None) or type(value).__name__ == "dtype"
+
+
+def find_package(function: Any) -> str:
+    """Return the top-level package in which a callable is written."""
+    if isinstance(function, MethodType):
+        return find_package(function.__func__)
+    # A wrapper copies the `__module__` of the function that it wraps, but not its globals.
+    if isinstance(function, FunctionType):
         origin = function.__globals__.get("__name__")
+    elif isinstance(function, BuiltinFunctionType | type):
+        origin = function.__module__ or "builtins"
     else:
-        origin = getattr(function, "__module__", None)
-    return str(origin).partition(".")[0] not in FUNCTION_ORIGINS
+        origin = type(function).__module__
+    return str(origin).partition(".")[0]
 
 
 def _list_text_fields(fields: dict[str, Any]) -> Iterator[tuple[str, Any]]:

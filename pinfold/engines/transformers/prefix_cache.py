@@ -9,6 +9,7 @@ See `docs/engines/transformers.md`.
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -55,8 +56,8 @@ class PrefixCache:
     `chunk_tokens`, under `tenant`. The constructor hashes the weights, so create one object per
     model and keep it.
 
-    `revision` names the base weights of the model's name or path, which are then only sampled. It
-    saves their download from a GPU. Change it whenever those weights change.
+    Each call that can fill a chunk compares a checksum of all weights. With `revision`, that
+    checksum also identifies the base weights, which saves their download from a GPU.
 
     Several threads may call `generate` while the model stays the same, except on MPS. If any
     thread changes the weights or adapters, hold one lock around each change and each call. Models
@@ -106,8 +107,7 @@ class PrefixCache:
         self._warned: set[str] = set()
         self._known = KnownChunks(cache)
         self._live_model = LiveModel(model, engine, LOG, revision)
-        if not self._try_to_identify() and revision:
-            self._live_model.forget_weights()  # they could now change without being noticed
+        self._try_to_identify()
         log_data_path(cache, LOG)
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute name
@@ -127,27 +127,28 @@ class PrefixCache:
     def refresh(self) -> None:
         """Hash all weights again. From now on, `revision` does not apply.
 
-        Needed only after changing part of a tensor in a way that torch does not track: through
-        `.data` or NumPy, or in a model that was created in inference mode.
+        No program needs this, because each call notices any change to the weights.
         """
         self._live_model.forget_weights()
         self._try_to_identify()
 
-    def _try_to_identify(self) -> bool:
+    def _try_to_identify(self) -> None:
         try:
             self._live_model.identify()
         except (Uncacheable, Unidentified) as reason:
             self._warn_once(f"running uncached: {reason}")
-            return False
-        return True
 
-    def generate(self, inputs: Any = None, generation_config: Any = None, **options: Any) -> Any:
+    def generate(
+        self, inputs: Any = None, generation_config: Any = None, *more: Any, **options: Any
+    ) -> Any:
         """Generate with the cache, with the same arguments and result as `model.generate`.
 
         A call that cannot be cached correctly runs uncached, and each reason is logged once. Cache
-        failures count as misses. A `streamer` ends once the call has stored, or after 2 s at most.
+        failures count as misses. A `streamer` ends once the call has stored, or after 2 s at most
+        if it has a `timeout` attribute.
         """
         self.cached_tokens = 0
+        options = _name_arguments(more, options)
         positional = {"inputs": inputs, "generation_config": generation_config}
         arguments = options | {
             name: value for name, value in positional.items() if value is not None
@@ -168,10 +169,12 @@ class PrefixCache:
     def _begin_call(
         self, ids: Any, generation_config: Any, options: dict[str, Any]
     ) -> CachedCall | None:
-        """Return None, with a warning, if the call must run uncached."""
+        """Return None if the call is too short for the cache, or with a warning if it is unfit."""
         transfers = Transfers(self._cache, self._known, self._warn_cache_failure)
         try:
             prompt = read_prompt(self._live_model.base, ids, generation_config, options)
+            if not prompt.may_fill_chunk(self._chunk_tokens):
+                return None
             return CachedCall(self._live_model, prompt, transfers, self._chunk_tokens, self._tenant)
         except (Uncacheable, Unidentified) as reason:
             self._warn_once(f"running uncached: {reason}")
@@ -184,3 +187,14 @@ class PrefixCache:
         if (kind or message) not in self._warned:
             self._warned.add(kind or message)
             LOG.warning("pinfold: %s", message)
+
+
+def _name_arguments(more: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
+    """Add the positional arguments of `generate` that follow its first two to the named ones."""
+    if not more:
+        return options
+    signature = inspect.signature(_transformers.GenerationMixin.generate)
+    leading = "self", "inputs", "generation_config"
+    signature.bind(*leading, *more, **options)  # raises the TypeError that `generate` would
+    names = list(signature.parameters)[len(leading) :]
+    return dict(zip(names, more, strict=False)) | options

@@ -25,6 +25,8 @@ HARMLESS: Final = frozenset(
 """Arguments of `generate`, besides generation settings, that need no special handling."""
 UNSUPPORTED_SETTINGS: Final = ("cache_implementation", "token_healing", "prefill_chunk_size")
 MODES: Final = ("greedy_search", "sample", "beam_search", "beam_sample")
+DEFAULT_REPLY_TOKENS: Final = 20
+"""The default of `max_length`, to which `generate` adds the prompt's length."""
 
 
 class Prompt(NamedTuple):
@@ -38,6 +40,8 @@ class Prompt(NamedTuple):
     """The length of each row, with its padding."""
     rows: list[list[int]]
     """For each sequence, its tokens after the padding."""
+    longest: int
+    """The length of a row with the longest possible reply."""
     images: Images
     overrides: dict[str, Any]
     """The arguments that `generate` needs to continue from the adapter's cache."""
@@ -51,6 +55,12 @@ class Prompt(NamedTuple):
     def is_single(self) -> bool:
         """Whether there is one sequence, without padding."""
         return self.paddings == [0]
+
+    def may_fill_chunk(self, chunk_tokens: int) -> bool:
+        """Return whether the call could load or store anything."""
+        # Only a single sequence stores its reply, whose last token gets no KV.
+        storable = self.longest - 1 if self.is_single else len(self.tokens)
+        return storable >= chunk_tokens or bool(self.images.spans)
 
     @property
     def reusable_tokens(self) -> int:
@@ -104,9 +114,18 @@ def read_prompt(model: Any, ids: Any, generation_config: Any, options: dict[str,
         paddings=[padding for padding in paddings for _ in samples],
         width=ids.shape[1],
         rows=[row for row in rows for _ in samples],
+        longest=_measure_longest_sequence(config, ids.shape[1]),
         images=images,
         overrides=overrides,
     )
+
+
+def _measure_longest_sequence(config: Any, width: int) -> int:
+    if config.max_new_tokens is not None:
+        return int(width + config.max_new_tokens)
+    if config.max_length in (None, DEFAULT_REPLY_TOKENS):
+        return width + DEFAULT_REPLY_TOKENS
+    return int(config.max_length)
 
 
 def _select_image_inputs(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:

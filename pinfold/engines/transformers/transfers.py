@@ -139,13 +139,10 @@ class Transfers:
 
 
 def _split_into_batches(chunks: Sequence[Any], bytes_max: int) -> list[slice]:
-    """Divide chunks into batches of up to `bytes_max` and one run, or of one chunk.
-
-    They have one size, except that the first may be smaller.
-    """
+    """Divide chunks into batches of up to `bytes_max` and one run, or of one chunk."""
     if not chunks:
         return []
-    length = max(1, min(bytes_max // _count_bytes(chunks[-1]), RECOMMENDED_RUN))
+    length = max(1, min(bytes_max // max(map(_count_bytes, chunks)), RECOMMENDED_RUN))
     return [slice(first, first + length) for first in range(0, len(chunks), length)]
 
 

@@ -1,0 +1,91 @@
+"""Checksums of all bytes of tensors, which are fast enough for every call of a model.
+
+They detect accidental changes. A CPU's checksums are not comparable with those of a device.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import shake_128
+from itertools import islice
+from typing import Any, Final
+
+import torch
+
+from pinfold.backends.checksums import start_xxh3_128
+from pinfold.backends.tensors import view_storage_bytes
+
+SLICE_BYTES: Final = 16 * 2**20
+"""The work of one thread at a time. A device needs up to three times as much free memory."""
+ROW_BYTES: Final = 64 * 1_024
+"""A device reduces this many bytes to one sum."""
+WORD: Final = torch.int32
+"""It has half the bits of a factor, so a changed row keeps its sum with a chance below 2**-32."""
+
+
+def compute_tensor_checksums(tensors: Sequence[Any]) -> list[str]:
+    """Return a checksum for each tensor. It covers the strides, but not the dtype or the shape."""
+    numbers_by_device = defaultdict[Any, list[int]](list)
+    for number, tensor in enumerate(tensors):
+        numbers_by_device[tensor.device].append(number)
+    checksums = [""] * len(tensors)
+    for device, numbers in numbers_by_device.items():
+        spans = [view_storage_bytes(tensors[number]) for number in numbers]
+        digests = _hash_on_host(spans) if device.type == "cpu" else _sum_on_device(spans, device)
+        for number, digest in zip(numbers, digests, strict=True):
+            hasher = start_xxh3_128(f"{tensors[number].stride()}".encode())
+            hasher.update(digest)
+            checksums[number] = hasher.hexdigest()
+    return checksums
+
+
+def _hash_on_host(spans: list[Any]) -> list[bytes]:
+    """The slices have a fixed size, so the result does not depend on the number of threads."""
+    slices = [span.split(SLICE_BYTES) for span in spans]
+    arrays = [each.numpy() for parts in slices for each in parts]
+    if (threads := torch.get_num_threads()) == 1:
+        digests = map(_hash_array, arrays)
+    else:
+        digests = _hash_in_threads(arrays, threads)
+    return [b"".join(islice(digests, len(parts))) for parts in slices]
+
+
+def _hash_in_threads(arrays: list[Any], threads: int) -> Iterator[bytes]:
+    try:
+        with ThreadPoolExecutor(threads, "pinfold-checksum") as pool:
+            return iter(list(pool.map(_hash_array, arrays)))
+    except RuntimeError:  # Python starts no pool after the main thread has returned
+        return map(_hash_array, arrays)
+
+
+def _hash_array(array: Any) -> bytes:
+    hasher = start_xxh3_128(b"")
+    hasher.update(array)  # unlike the constructor, this releases the GIL
+    return bytes(hasher.digest())
+
+
+def _sum_on_device(spans: list[Any], device: torch.device) -> list[bytes]:
+    """Multiply each row's words by random factors, and download only the rows' sums.
+
+    Integers wrap around, so a sum is exact in whatever order the device adds.
+    """
+    noise = shake_128(b"pinfold weights").digest(2 * ROW_BYTES)
+    factors = torch.frombuffer(bytearray(noise), dtype=torch.int64).to(device)
+    sums = [
+        torch.cat([(rows * factors).sum(1) for rows in _split_into_rows(each)]) for each in spans
+    ]
+    downloaded = torch.cat(sums).cpu()
+    return [each.numpy().tobytes() for each in downloaded.split(list(map(len, sums)))]
+
+
+def _split_into_rows(span: Any) -> Iterator[Any]:
+    """Yield matrices of words. The last is one row with the remaining bytes, padded with zeros."""
+    whole_bytes = len(span) - len(span) % ROW_BYTES
+    for start in range(0, whole_bytes, SLICE_BYTES):
+        part = span[start : min(start + SLICE_BYTES, whole_bytes)]
+        is_aligned = part.storage_offset() % WORD.itemsize == 0
+        yield (part if is_aligned else part.clone()).view(-1, ROW_BYTES).view(WORD)
+    rest = span[whole_bytes:]
+    yield torch.cat([rest, rest.new_zeros(ROW_BYTES - len(rest))]).view(1, -1).view(WORD)

@@ -1,0 +1,225 @@
+"""Finds a program's patches to the classes and functions that compute a model's KV.
+
+A patch can depend on any variable, so no cache key could describe it.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import cache, partial, partialmethod
+from importlib import import_module
+from operator import is_
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
+
+import torch
+
+from pinfold.engines.transformers.models import FUNCTION_ORIGINS, find_package
+
+KNOWN_PACKAGES: Final = (
+    FUNCTION_ORIGINS
+    | (sys.stdlib_module_names - {"unittest"})
+    | frozenset(
+        """
+        bitsandbytes causal_conv1d einops fla flash_attn huggingface_hub mamba_ssm numpy safetensors
+        tqdm triton typing_extensions
+        """.split()  # noqa: SIM905
+    )
+)
+"""The packages from which unpatched code gets its functions."""
+CLASS_ORIGINS: Final = ("transformers.", "peft.", "torch.nn.", "bitsandbytes.")
+"""Where the classes that compute are defined. `generate` bypasses `torch.compile`'s wrapper."""
+SHARED_MODULES: Final = (
+    "torch",
+    "torch.nn.functional",
+    "transformers.activations",
+    "transformers.cache_utils",
+    "transformers.integrations.flash_attention",
+    "transformers.integrations.flex_attention",
+    "transformers.integrations.moe",
+    "transformers.integrations.sdpa_attention",
+    "transformers.masking_utils",
+    "transformers.modeling_flash_attention_utils",
+    "transformers.modeling_rope_utils",
+)
+"""The modules whose functions a model calls, besides those that define its classes."""
+OUTSIDE_PASSES: Final = frozenset(
+    {"generate", "from_pretrained", "save_pretrained", "push_to_hub", "load", "save"}
+)
+"""The functions that tracing and logging libraries wrap, and that no forward pass calls."""
+IMPLEMENTATIONS: Final = ("_attn_implementation", "_experts_implementation")
+"""The fields of a configuration that select an entry of one of transformers' registries."""
+
+Owner = type | ModuleType
+
+
+class _Verdict(NamedTuple):
+    """What was found in a class or a module. It holds until one of its attributes is replaced."""
+
+    values: list[Any]
+    patch: str
+    registries: dict[str, Mapping[str, Any]]
+
+
+class _Source(NamedTuple):
+    """What a module's compiled file contains."""
+
+    definitions: set[str]
+    """The qualified names of its functions."""
+    variables: set[str]
+    """The globals that its functions assign, as they do with the kernels that they load."""
+
+
+class PatchFinder:
+    """Examines the code of one model."""
+
+    def __init__(self) -> None:
+        self._verdicts: dict[Owner, _Verdict] = {}
+
+    def find_patch(self, model: Any) -> str:
+        """Return the name of a function that the program has replaced, or ""."""
+        modules = list(model.modules())
+        verdicts = list(map(self._judge, _list_owners(modules)))
+        patches = [verdict.patch for verdict in verdicts if verdict.patch]
+        implementations = _list_implementations(modules)
+        for verdict in verdicts:
+            for name, registry in verdict.registries.items():
+                patches += [
+                    f"{name}[{key!r}]"
+                    for key in implementations
+                    if key in registry and _is_replaced_entry(key, registry[key])
+                ]
+        return min(patches, default="")
+
+    def _judge(self, owner: Owner) -> _Verdict:
+        attributes = vars(owner).copy()  # another thread may import something
+        values = list(attributes.values())
+        known = self._verdicts.get(owner)
+        if known and len(known.values) == len(values) and all(map(is_, known.values, values)):
+            return known
+        registry_class = import_module("transformers.utils.generic").GeneralInterface
+        patches = (
+            f"{owner.__name__}.{name}"
+            for name, value in attributes.items()
+            if name not in OUTSIDE_PASSES and _is_replaced(owner, name, value)
+        )
+        # `isinstance` would read the `__class__` of deprecated proxies, which then warn.
+        registries = {
+            name: value
+            for name, value in attributes.items()
+            if registry_class in type(value).__mro__
+        }
+        self._verdicts[owner] = _Verdict(values, next(patches, ""), registries)
+        return self._verdicts[owner]
+
+
+def _list_owners(modules: list[Any]) -> set[Owner]:
+    caches = import_module("transformers.cache_utils")
+    kinds = set(map(type, modules))
+    kinds |= {caches.DynamicCache, *_list_subclasses(caches.CacheLayerMixin)}
+    if linear_layer := getattr(caches, "LinearAttentionLayer", None):
+        kinds.add(linear_layer)
+    classes = {
+        base for kind in kinds for base in kind.__mro__ if base.__module__.startswith(CLASS_ORIGINS)
+    }
+    names = {*SHARED_MODULES, *[each.__module__ for each in classes]}
+    return {torch.Tensor, *classes, *[sys.modules[name] for name in names & sys.modules.keys()]}
+
+
+def _list_subclasses(kind: type) -> Iterator[type]:
+    for subclass in kind.__subclasses__():
+        yield subclass
+        yield from _list_subclasses(subclass)
+
+
+def _list_implementations(modules: list[Any]) -> set[str]:
+    configs = {id(each): each for module in modules if (each := vars(module).get("config"))}
+    names = {getattr(each, field, None) for each in configs.values() for field in IMPLEMENTATIONS}
+    return {name for name in names if isinstance(name, str)}
+
+
+def _is_replaced_entry(key: str, function: Any) -> bool:
+    if "/" in key and type(function) is partial:  # transformers binds a kernel from the hub
+        function = function.func
+    return _is_foreign(function)
+
+
+def _is_replaced(owner: Owner, name: str, value: Any) -> bool:
+    if isinstance(owner, ModuleType) and name in _read_source(owner).variables:
+        return False
+    if type(value) in (staticmethod, classmethod):
+        value = value.__func__
+    elif type(value) is property:
+        return _is_foreign(value.fget)
+    if issubclass(type(value), type):  # a model's modules are checked by their own classes
+        return False
+    return _is_foreign(value) or (callable(value) and _is_borrowed(owner, name, value))
+
+
+def _is_foreign(value: Any) -> bool:
+    """Return whether a value is, or wraps, a callable of another package or with own arguments."""
+    if type(value) in (partial, partialmethod):
+        return True
+    if not callable(value):
+        return False
+    if find_package(value) not in KNOWN_PACKAGES:
+        return True
+    return _is_foreign(inspect.getattr_static(value, "__wrapped__", None))
+
+
+def _is_borrowed(owner: Owner, name: str, value: Any) -> bool:
+    """Return whether a known package's function has taken the place of another one."""
+    if type(value) not in (FunctionType, BuiltinFunctionType):
+        return False
+    module = _get_module(owner)
+    qualified_name = f"{owner.__qualname__}.{name}" if isinstance(owner, type) else name
+
+    def is_own(function: Any) -> bool:
+        code = getattr(function, "__code__", None)
+        return bool(
+            code and (code.co_qualname, code.co_filename) == (qualified_name, module.__file__)
+        )
+
+    function = inspect.unwrap(value, stop=is_own)
+    is_defined = qualified_name in _read_source(module).definitions
+    if (
+        type(function) is BuiltinFunctionType
+    ):  # torch's kernels bear the names that they stand under
+        is_renamed = function.__name__.replace("_", "") != name.replace("_", "")
+        return is_renamed and (is_defined or owner is torch.nn.functional)
+    # A decorator that does not use `wraps` leaves a local function in place of the definition.
+    is_top_level = (
+        type(function) is FunctionType and "<locals>" not in function.__code__.co_qualname
+    )
+    return is_defined and is_top_level and not is_own(function)
+
+
+def _get_module(owner: Owner) -> ModuleType:
+    return sys.modules[owner.__module__] if isinstance(owner, type) else owner
+
+
+@cache
+def _read_source(module: ModuleType) -> _Source:
+    pending = []
+    loader: Any = module.__loader__
+    with suppress(AttributeError, ImportError, OSError):  # a frozen program may have no such file
+        pending.append(loader.get_code(module.__name__))
+    source = _Source(definitions=set(), variables=set())
+    while pending:
+        code = pending.pop()
+        if isinstance(code, CodeType):
+            source.definitions.add(code.co_qualname)
+            source.variables.update(_list_assigned_globals(code))
+            pending += code.co_consts
+    return source
+
+
+def _list_assigned_globals(code: CodeType) -> list[str]:
+    opcodes = code.co_code[::2]
+    if dis.opmap["STORE_GLOBAL"] not in opcodes:  # disassembling all code would take seconds
+        return []
+    return [each.argval for each in dis.get_instructions(code) if each.opname == "STORE_GLOBAL"]
