@@ -9,7 +9,7 @@ the logits.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -46,15 +46,28 @@ QUESTION_TOKENS = 12
 BEAMS = 3
 IMAGE_HIT_RATIO_MAX = 0.15
 IMAGE_MISS_RATIO_MAX = 1.15
+TURNS = 4
+ADDED_IMAGE_RATIO_MAX = 0.45
 BEAMS_RATIO_MAX = 0.35
 
 
-def process_question(processor: Any, seed: int, question: str) -> dict[str, Any]:
-    image = Image.frombytes("RGB", TILE, Random(seed).randbytes(3 * TILE[0] * TILE[1]))
-    content = [{"type": "image"}, {"type": "text", "text": question}]
-    messages = [{"role": "user", "content": content}]
+def process_chat(processor: Any, seeds: Sequence[int], question: str) -> dict[str, Any]:
+    """Return the inputs of a chat that asks one question about each image."""
+    pixel_bytes = 3 * TILE[0] * TILE[1]
+    images = [Image.frombytes("RGB", TILE, Random(seed).randbytes(pixel_bytes)) for seed in seeds]
+    ask = {"role": "user", "content": [{"type": "image"}, {"type": "text", "text": question}]}
+    reply = {"role": "assistant", "content": [{"type": "text", "text": "It is noise."}]}
+    messages = [ask, reply] * (len(seeds) - 1) + [ask]
     text = processor.apply_chat_template(messages, add_generation_prompt=True)
-    return dict(processor(text=text, images=[image], return_tensors="pt"))
+    return dict(processor(text=text, images=images, return_tensors="pt"))
+
+
+def compare_last_turns(cached: PrefixCache, processor: Any) -> list[Sample]:
+    """Time a turn that adds a new image to a cached chat."""
+    earlier = range(ROUNDS, ROUNDS + TURNS - 1)
+    time_first_token(cached, process_chat(processor, earlier, QUESTIONS[0]))
+    chats = [process_chat(processor, [*earlier, seed], QUESTIONS[0]) for seed in range(ROUNDS)]
+    return [compare_calls(cached, chat) for chat in chats]
 
 
 def compare_long_texts(cached: PrefixCache, inputs: dict[str, Any], tokens: int) -> list[Sample]:
@@ -74,11 +87,13 @@ def measure_images(processor: Any, cache: pinfold.LocalCache) -> Iterator[Row]:
     misses = []
     hits = []
     for seed in range(ROUNDS):
-        first, second = [process_question(processor, seed, question) for question in QUESTIONS]
+        first, second = [process_chat(processor, [seed], question) for question in QUESTIONS]
         misses.append(compare_calls(cached, first))
         hits.append(compare_calls(cached, second))
     yield Row("SmolVLM: first question, a miss", misses, IMAGE_MISS_RATIO_MAX)
     yield Row("SmolVLM: second question", hits, IMAGE_HIT_RATIO_MAX)
+    turns = compare_last_turns(cached, processor)
+    yield Row("SmolVLM: fourth turn, with a fourth image", turns, ADDED_IMAGE_RATIO_MAX)
     samples = compare_long_texts(cached, first, LONG_TOKENS)
     yield Row(f"SmolVLM: {LONG_TOKENS:,} new tokens after the image", samples, IMAGE_MISS_RATIO_MAX)
 
@@ -89,7 +104,7 @@ def measure_very_long_text(processor: Any, cache: pinfold.LocalCache) -> Row:
     config.text_config.num_hidden_layers = 2
     config.text_config.max_position_embeddings = 2 * VERY_LONG_TOKENS
     model = AutoModelForImageTextToText.from_config(config, dtype=torch.float32).eval()
-    inputs = process_question(processor, 0, QUESTIONS[0])
+    inputs = process_chat(processor, [0], QUESTIONS[0])
     samples = compare_long_texts(PrefixCache(model, cache), inputs, VERY_LONG_TOKENS)
     name = f"Cut SmolVLM: {VERY_LONG_TOKENS:,} new tokens after the image"
     return Row(name, samples, IMAGE_MISS_RATIO_MAX)
