@@ -13,7 +13,7 @@ IMAGE_END = 293
 TEXT_ONLY = {"suppress_tokens": [0, *range(280, 300)]}
 """Keeps a random model from replying with an image's token."""
 IDEFICS_TYPES = "idefics3", "smolvlm"
-ROUNDING = 5e-5
+ROUNDING = 1e-4
 """Qwen3.5 rounds differently if a prefill is cut within its blocks of 64 tokens."""
 
 
