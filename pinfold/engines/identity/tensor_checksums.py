@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from hashlib import shake_128
 from itertools import islice
 from typing import Any, Final
@@ -45,19 +46,16 @@ def _hash_on_host(spans: list[Any]) -> list[bytes]:
     """The slices have a fixed size, so the result does not depend on the number of threads."""
     slices = [span.split(SLICE_BYTES) for span in spans]
     arrays = [each.numpy() for parts in slices for each in parts]
-    if (threads := torch.get_num_threads()) == 1:
-        digests = map(_hash_array, arrays)
-    else:
-        digests = _hash_in_threads(arrays, threads)
+    digests = _hash_arrays(arrays, torch.get_num_threads())
     return [b"".join(islice(digests, len(parts))) for parts in slices]
 
 
-def _hash_in_threads(arrays: list[Any], threads: int) -> Iterator[bytes]:
-    try:
-        with ThreadPoolExecutor(threads, "pinfold-checksum") as pool:
+def _hash_arrays(arrays: list[Any], threads: int) -> Iterator[bytes]:
+    if threads > 1:
+        # Python starts no pool after the main thread has returned.
+        with suppress(RuntimeError), ThreadPoolExecutor(threads, "pinfold-checksum") as pool:
             return iter(list(pool.map(_hash_array, arrays)))
-    except RuntimeError:  # Python starts no pool after the main thread has returned
-        return map(_hash_array, arrays)
+    return map(_hash_array, arrays)
 
 
 def _hash_array(array: Any) -> bytes:
@@ -76,7 +74,7 @@ def _sum_on_device(spans: list[Any], device: torch.device) -> list[bytes]:
     sums = [
         torch.cat([(rows * factors).sum(1) for rows in _split_into_rows(each)]) for each in spans
     ]
-    downloaded = torch.cat(sums).cpu()
+    downloaded: Any = torch.cat(sums).cpu()
     return [each.numpy().tobytes() for each in downloaded.split(list(map(len, sums)))]
 
 

@@ -130,7 +130,7 @@ def _list_owners(modules: list[Any]) -> set[Owner]:
     return {torch.Tensor, *classes, *[sys.modules[name] for name in names & sys.modules.keys()]}
 
 
-def _list_subclasses(kind: type) -> Iterator[type]:
+def _list_subclasses(kind: Any) -> Iterator[type]:
     for subclass in kind.__subclasses__():
         yield subclass
         yield from _list_subclasses(subclass)
