@@ -74,6 +74,7 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
 # is needed by every command in pinfold/cli/, and by nothing outside it.
 MULTI_MODULE_LIBRARIES = {
+    "lmcache": "pinfold/engines/lmcache/",
     "sglang": "pinfold/engines/sglang/",
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",

@@ -26,7 +26,7 @@ from pinfold.engines.lmcache.tested import TESTED
 from pinfold.engines.versions import explain_import_errors, require_attributes
 
 with explain_import_errors("LMCache", "lmcache", TESTED):
-    from lmcache import __version__
+    from lmcache import __version__  # pyright: ignore[reportAttributeAccessIssue]
     from lmcache.lmcache_native import Bitmap
     from lmcache.utils import get_size_bytes
     from lmcache.v1.distributed.api import MemoryResidency, MemorySegment, MemoryTags, ObjectKey

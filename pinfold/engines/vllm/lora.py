@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from copy import copy
 from importlib import import_module
 from typing import Any, Final
-
-from msgspec.structs import replace
 
 from pinfold.engines.identity import hash_json_value
 from pinfold.engines.versions import read_identity_fields
@@ -162,4 +161,6 @@ class LoraAdapters:
 
 def _clear_inplace(lora: Any) -> Any:
     """Return a copy, because the caller's object may belong to further requests."""
-    return replace(lora, load_inplace=False)
+    cleared = copy(lora)
+    cleared.load_inplace = False
+    return cleared

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from functools import wraps
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
 from vllm.lora.request import LoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
@@ -62,7 +62,8 @@ def _wrap_to_identify(load_adapter: Callable[[Any, Any], Any]) -> Callable[[Any,
             return load_adapter(manager, lora_request)
         # A hub adapter's folder is that of one commit, whatever another process downloads later.
         folder = get_adapter_absolute_path(lora_request.lora_path)
-        resolved = replace(lora_request, lora_path=folder)
+        resolved = copy(lora_request)
+        resolved.lora_path = folder
         content = identify_files(resolved)
         if content.weights is None:  # vLLM's error must have the caller's path
             resolved = lora_request
