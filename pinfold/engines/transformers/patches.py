@@ -68,8 +68,8 @@ class _Verdict(NamedTuple):
 class _Source(NamedTuple):
     """What a module's compiled file contains."""
 
-    definitions: set[str]
-    """The qualified names of its functions."""
+    files_by_function: dict[str, str]
+    """The file that the code of each of its functions names, by qualified name."""
     variables: set[str]
     """The globals that its functions assign, as they do with the kernels that they load."""
 
@@ -121,8 +121,6 @@ def _list_owners(modules: list[Any]) -> set[Owner]:
     caches = import_module("transformers.cache_utils")
     kinds = set(map(type, modules))
     kinds |= {caches.DynamicCache, *_list_subclasses(caches.CacheLayerMixin)}
-    if linear_layer := getattr(caches, "LinearAttentionLayer", None):
-        kinds.add(linear_layer)
     classes = {
         base for kind in kinds for base in kind.__mro__ if base.__module__.startswith(CLASS_ORIGINS)
     }
@@ -175,27 +173,22 @@ def _is_borrowed(owner: Owner, name: str, value: Any) -> bool:
     """Return whether a known package's function has taken the place of another one."""
     if type(value) not in (FunctionType, BuiltinFunctionType):
         return False
-    module = _get_module(owner)
     qualified_name = f"{owner.__qualname__}.{name}" if isinstance(owner, type) else name
+    file = _read_source(_get_module(owner)).files_by_function.get(qualified_name)
 
     def is_own(function: Any) -> bool:
         code = getattr(function, "__code__", None)
-        return bool(
-            code and (code.co_qualname, code.co_filename) == (qualified_name, module.__file__)
-        )
+        return code is not None and (code.co_qualname, code.co_filename) == (qualified_name, file)
 
     function = inspect.unwrap(value, stop=is_own)
-    is_defined = qualified_name in _read_source(module).definitions
-    if (
-        type(function) is BuiltinFunctionType
-    ):  # torch's kernels bear the names that they stand under
+    if type(function) is BuiltinFunctionType:
+        # Torch's kernels have no definition in Python, but bear the names that they stand under.
         is_renamed = function.__name__.replace("_", "") != name.replace("_", "")
-        return is_renamed and (is_defined or owner is torch.nn.functional)
+        return is_renamed and (file is not None or owner is torch.nn.functional)
+    if file is None or type(function) is not FunctionType:
+        return False
     # A decorator that does not use `wraps` leaves a local function in place of the definition.
-    is_top_level = (
-        type(function) is FunctionType and "<locals>" not in function.__code__.co_qualname
-    )
-    return is_defined and is_top_level and not is_own(function)
+    return "<locals>" not in function.__code__.co_qualname and not is_own(function)
 
 
 def _get_module(owner: Owner) -> ModuleType:
@@ -208,11 +201,11 @@ def _read_source(module: ModuleType) -> _Source:
     loader: Any = module.__loader__
     with suppress(AttributeError, ImportError, OSError):  # a frozen program may have no such file
         pending.append(loader.get_code(module.__name__))
-    source = _Source(definitions=set(), variables=set())
+    source = _Source(files_by_function={}, variables=set())
     while pending:
         code = pending.pop()
         if isinstance(code, CodeType):
-            source.definitions.add(code.co_qualname)
+            source.files_by_function[code.co_qualname] = code.co_filename
             source.variables.update(_list_assigned_globals(code))
             pending += code.co_consts
     return source
