@@ -214,6 +214,17 @@ def test_added_image_of_one_token_is_not_encoded_alone(view):
     assert [viewer.ask(prompt).hit for _ in range(2)] == [0, prompt.end]
 
 
+def test_tiles_in_several_rows_stay_together(view):
+    viewer = view("Idefics3")
+    viewer.ask(viewer.make_prompt(HEAD, CAT, DOG, FIRST))
+    prompt = viewer.make_prompt(HEAD, CAT, DOG, Image(3), Image(4), FIRST)
+    rows = {name: each.unflatten(1, (2, 2))[0] for name, each in prompt.inputs.items()}
+    assert viewer.ask(prompt.replace_inputs(**rows)).hit == 0
+    other = viewer.make_prompt(HEAD, CAT, Image(5), Image(3), Image(4), FIRST)
+    rows = {name: each.unflatten(1, (2, 2))[0] for name, each in other.inputs.items()}
+    assert [viewer.ask(other.replace_inputs(**rows)).hit for _ in range(2)] == [0, other.end]
+
+
 def test_larger_image_that_pads_an_earlier_one_keeps_its_hit(view):
     viewer = view("Ministral-3")
     first = viewer.make_prompt(HEAD, CAT, FIRST)
@@ -347,7 +358,10 @@ def list_refused_inputs(viewer):
             yield prompt.replace_inputs(**{name: ones})
     if not any("token_type" in name for name in prompt.inputs):
         yield prompt.replace_inputs(token_type_ids=0 * torch.tensor([prompt.tokens]))
-    yield prompt._replace(inputs=viewer.make_prompt(HEAD, CAT, DOG, FIRST).inputs)
+    two_images = viewer.make_prompt(HEAD, CAT, DOG, FIRST).inputs
+    yield prompt._replace(inputs=two_images)
+    if "pixel_attention_mask" in two_images:
+        yield prompt.replace_inputs(pixel_attention_mask=two_images["pixel_attention_mask"])
     yield prompt._replace(tokens=[*prompt.tokens[:-2], IMAGE_TOKEN, 5])
     yield prompt.replace_inputs(pixel_values=prompt.inputs["pixel_values"].flatten()[:-1])
     yield prompt.replace_inputs(pixel_values=prompt.inputs["pixel_values"].tolist())

@@ -127,6 +127,12 @@ def test_kernels_that_transformers_has_loaded_are_no_patch(cache, monkeypatch):
     assert count_hits(wrap(build_model("Llama-3"), cache)) == [0, 48]
 
 
+def test_patched_layer_of_a_recurrent_cache_runs_uncached(cache, monkeypatch):
+    layer = find("transformers.cache_utils:LinearAttentionLayer")
+    monkeypatch.setattr(layer, "update_conv_state", wrap_function(layer.update_conv_state))
+    assert count_hits(wrap(build_model("LFM2"), cache)) == [0, 0]
+
+
 def test_patch_of_another_models_class_still_hits(cache, monkeypatch):
     other = find("transformers.models.olmo2.modeling_olmo2:Olmo2RMSNorm")
     monkeypatch.setattr(other, "forward", wrap_function(other.forward))

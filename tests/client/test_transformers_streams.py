@@ -190,7 +190,10 @@ def test_stream_ends_if_no_thread_can_start(cache, monkeypatch):
 
     monkeypatch.setattr(streams, "Thread", Refused)
     streamer = Recorder()
+    seen = []
+    run_before_stores(monkeypatch, cache, lambda: seen.append(streamer.ended.is_set()))
     make_prefix_cache(build_model("Llama-3"), cache).generate(**OPTIONS, streamer=streamer)
+    assert seen == [True], "nothing could limit the reader's wait for the store"
     assert len(streamer.ending_threads) == 1
 
 

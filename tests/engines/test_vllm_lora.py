@@ -98,6 +98,17 @@ def test_loaded_adapter_keeps_its_name_when_its_files_change(engines, lora):
     assert one.ask(before)["tokens"] == expected["tokens"]
 
 
+def test_inactive_adapter_does_not_follow_its_overwritten_file(cluster, model, lora, tmp_path):
+    """A worker keeps such an adapter in host memory, and copies it again when it is next used."""
+    [prompt] = make_prompts(lora, 1)
+    [other] = make_prompts((next(IDS), make_lora(tmp_path / "second", 3)), 1)
+    with start_engine(model, cluster.endpoint, enable_lora=True, max_cpu_loras=2) as llm:
+        expected = llm.ask(prompt, salt="a")
+        llm.ask(other)
+        overwrite_in_place(lora[1], 2)
+        assert llm.ask(prompt, salt="b")["tokens"] == expected["tokens"]
+
+
 def test_queued_requests_store_nothing_under_a_replaced_adapter(engines, lora, tmp_path):
     one, other = engines
     number, _ = lora
@@ -212,17 +223,21 @@ def test_hub_adapter_is_named_by_the_commit_that_was_read(engines, hub):
 
 
 @pytest.mark.parametrize(("is_online", "cached"), [(False, ALL), (True, 0)])
-def test_first_request_trusts_the_hub_cache_only_offline(request, engines, hub, is_online, cached):
+def test_first_request_trusts_the_hub_cache_only_offline(
+    request, engines, hub, lora, is_online, cached
+):
     one, other = engines
     number = next(IDS)
-    lora = number, f"team/adapter-{number}"
-    (first, second) = make_prompts(lora, 2)
-    HubCache(hub).download(lora[1], 1)
+    repository = f"team/adapter-{number}"
+    (first, second) = make_prompts((number, repository), 2)
+    HubCache(hub).download(repository, 1)
     one.ask(first)
     one.ask(second)
     other.run(pretend_hub_is_online, is_online)
     request.addfinalizer(lambda: other.run(pretend_hub_is_online, False))
     assert (other.check(first), other.check(second)) == (cached, ALL)
+    [local] = make_prompts(lora, 1)
+    assert (one.check(local), other.check(local)) == (0, ALL)
 
 
 def test_removed_adapter_is_read_again_and_shared_after_a_weight_update(engines, model, lora):
