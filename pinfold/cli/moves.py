@@ -1,14 +1,11 @@
-"""Placement commands: `move`, `evict`, `replicate`, `drain` and `drain-runs`.
+"""Placement commands: `move`, `evict` and `replicate`.
 
 Each command can wait for its operation to complete.
 """
 
 from __future__ import annotations
 
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 
 import click
 
@@ -22,15 +19,15 @@ from pinfold.cli.common import (
     strip_byte_order_mark,
 )
 from pinfold.cli.data import describe_group
-from pinfold.cli.node_names import find_node_lines, resolve_node_name
-from pinfold.cli.problems import abbreviate_names, describe_drain_wait, describe_purge_wait
-from pinfold.client.cells.labels import split_node_name
-from pinfold.client.loop import CallFailed
+from pinfold.cli.node_names import resolve_node_name
+from pinfold.cli.problems import describe_purge_wait
+from pinfold.cli.waits import (
+    POLL_MS,
+    explain_lost_contact,
+    wait_with_progress,
+)
 from pinfold.core import answers, commands
-from pinfold.core.client.calls import Failed
-from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
-from pinfold.loops.logs import escape_unprintable
 from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(
@@ -48,30 +45,6 @@ DEADLINE_OPTION = click.option(
     type=DURATION,
     help="Abort after this long.  [default: directory.move]",
 )
-
-NO_RESPONSE = ("DeadlineReached", "Unreachable", "BreakerOpen")
-PROGRESS_MS = 10_000
-SILENCE_MS = 60_000
-"""How long a wait without --timeout tolerates a silent directory. Most failovers end sooner."""
-STALL_POLL_MS = 2_000
-DRAIN_PAUSE_S = 0.01
-POLL_MS = 100
-"""The polling interval, used because the directory sends no event when a replica is complete."""
-
-
-@contextmanager
-def _explain_lost_contact(operation: str) -> Iterator[None]:
-    """Wrap the wait for an accepted operation. A failed query would report "no effect"."""
-    try:
-        yield
-    except CallFailed as failed:
-        if failed.refusal.reason not in NO_RESPONSE:
-            raise
-        unknown = CallFailed(Failed(Refusal("DeadlineReached"), definite=False))
-        unknown.add_note(
-            f"the {operation} was accepted, but the directory did not report its outcome in time"
-        )
-        raise unknown from failed
 
 
 @click.command("move")
@@ -133,7 +106,7 @@ def run_move_command(
         )
 
 
-@_explain_lost_contact("migration")
+@explain_lost_contact("migration")
 def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
     """Wait for a move, and return `done`, `moving` on timeout, or the reason why it failed."""
     query = commands.Await(conn.config.client, "", "settled", accepted.group, accepted.move)
@@ -196,7 +169,7 @@ def run_evict_command(
         )
         outcome = "waiting" if accepted.waiting else "evicting"
         if wait:
-            with _explain_lost_contact("eviction"):
+            with explain_lost_contact("eviction"):
                 awaited: answers.Awaited = conn.send_query(
                     commands.Await(conn.config.client, "", "gone", group)
                 )
@@ -218,62 +191,12 @@ def run_evict_command(
     )
 
 
-def _compute_wait_deadline_ms(cli: CliContext, conn: CliConnection) -> int:
-    has_flag = cli.config.origins["client.timeout"] == "--timeout"
-    return monotonic_ms() + conn.config.timeout_ms if has_flag else sys.maxsize
-
-
-def _pause_before_retry(failed: CallFailed, deadline_ms: int, answered_ms: int) -> None:
-    """Raise `failed`, unless the directory is silent and the wait for it may continue."""
-    if deadline_ms == sys.maxsize:
-        deadline_ms = answered_ms + SILENCE_MS
-    if failed.refusal.reason not in NO_RESPONSE or monotonic_ms() >= deadline_ms:
-        raise failed
-    time.sleep(POLL_MS / 1_000)
-
-
-def _wait_with_progress(
-    cli: CliContext,
-    conn: CliConnection,
-    query: commands.Await,
-    format_progress: Callable[[answers.Awaited], str],
-) -> answers.Awaited:
-    """Wait for a purge or drain, print its progress, and return its result.
-
-    The total wait is unlimited unless the --timeout flag was given. A `client.timeout` from the
-    configuration limits only each individual call.
-    """
-    step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
-    deadline_ms = _compute_wait_deadline_ms(cli, conn)
-    answered_ms = monotonic_ms()
-    while True:
-        if query.want == "drained" and deadline_ms != sys.maxsize:
-            query.left_ms = max(1, deadline_ms - monotonic_ms())
-        try:
-            awaited: answers.Awaited = conn.send_query(query, step_ms)
-            if awaited.outcome != "timeout":
-                return awaited
-            answered_ms = monotonic_ms()
-            message = format_progress(awaited)
-            is_reported = True
-        except CallFailed as failed:
-            _pause_before_retry(failed, deadline_ms, answered_ms)
-            message = "waiting for the directory"
-            # The other failures take no time, so they would flood the output.
-            is_reported = failed.refusal.reason == "DeadlineReached"
-        if (remaining_ms := deadline_ms - monotonic_ms()) < PROGRESS_MS // 10:
-            raise make_refusal("NodeNotReady", message)
-        if is_reported:
-            cli.print_progress(message)
-        step_ms = min(step_ms, remaining_ms)
-
-
-@_explain_lost_contact("purge")
+@explain_lost_contact("purge")
 def wait_for_purge(
     cli: CliContext, conn: CliConnection, accepted: answers.PurgeAccepted
 ) -> answers.Awaited:
     query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
-    return _wait_with_progress(
+    return wait_with_progress(
         cli, conn, query, lambda last: f"the purge continues and {describe_purge_wait(last)}"
     )
 
@@ -346,7 +269,7 @@ def run_replicate_command(
         raise make_refusal("TierFailed", f"replication to {target} was aborted")
 
 
-@_explain_lost_contact("replication")
+@explain_lost_contact("replication")
 def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> str:
     """Poll a new replica, and return `done`, `failed`, or `copying` on timeout."""
     deadline_ms = monotonic_ms() + conn.config.timeout_ms
@@ -365,223 +288,8 @@ def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> s
         time.sleep(POLL_MS / 1_000)
 
 
-@click.command("drain")
-@click.argument("node", required=False, default="")
-@click.option("--off", is_flag=True, help="Return the node to service.")
-@click.option("--forget", is_flag=True, help="Retire a stopped node for good, and drop its copies.")
-@click.option(
-    "--wait/--no-wait",
-    default=False,
-    help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
-)
-@click.option(
-    "--stall",
-    default="0",
-    type=DURATION,
-    help="With --wait: also fail if no copy leaves the node for this long.",
-)
-@pass_cli
-def run_drain_command(
-    cli: CliContext, node: str, off: bool, forget: bool, wait: bool, stall: int
-) -> None:
-    """Move all groups off a node.
-
-    No new groups are placed on a draining node. The default node is node.name. Purges and other
-    drains stop waiting for a node that is drained while it is unreachable.
-
-    In a full cell, a drain evicts what does not fit. It first waits for any node that has space and
-    may recover, unless --wait has a short --timeout or --stall.
-    """
-    node = node or cli.config.settings.node.name
-    if not node:
-        raise click.UsageError("no node given: pass its name, or set node.name")
-    if off and forget:
-        raise click.UsageError("pass either --off or --forget")
-    if stall and (off or forget or not wait):
-        raise click.UsageError("--stall needs --wait, without --off or --forget")
-    started_ms = monotonic_ms()
-    outcome = "used again" if off else "forgotten" if forget else "draining"
-    with CliConnection(cli) as conn:
-        name = resolve_node_name(cli, conn, node)
-        accepted = _request_drain(
-            conn,
-            commands.Drain(name, not off, forget),
-            monotonic_ms() + conn.config.timeout_ms if off and wait else 0,
-            min(stall, conn.config.timeout_ms),
-        )
-        if forget and any(line.draining for line in _fetch_node_lines(conn, name)):
-            raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
-        if not (off or forget):
-            _warn_of_lost_groups(conn, name)
-        result = None
-        if stall:
-            result = _wait_while_drain_advances(cli, conn, name, accepted.copies, started_ms, stall)
-        elif wait and not off and not forget:
-            result = _wait_for_drain(cli, conn, name)
-    outcome = outcome if result is None else result.outcome
-    document = {"node": node, "outcome": outcome, "copies": accepted.copies}
-    summary = f"{node} {outcome}, {accepted.copies} copies at the start"
-    if result is not None and result.evicted_groups >= 0:
-        document["evicted_groups"] = result.evicted_groups
-        document["is_count_complete"] = result.is_count_complete
-        summary += f", {result.evicted_groups} groups evicted"
-        if not result.is_count_complete:
-            summary += " (incomplete, because the directory has restarted or failed over)"
-    cli.print_result(document, lambda: [summary])
-
-
-def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
-    """Warn on stderr, also with --json, if the node's groups cannot move to another node now."""
-    try:
-        report = conn.fetch_status()
-    except CallFailed:  # a node's key may not use `status`, and the drain has begun in any case
-        return
-    for line in find_node_lines(report, node):
-        if risk := _describe_drain_risk(report, line):
-            click.echo(escape_unprintable(f"warning: {line.node} {risk}"), err=True)
-
-
-def _describe_drain_risk(report: answers.StatusReport, line: answers.NodeLine) -> str:
-    if not line.alive:
-        risk = "is down, so its copies cannot move: start it, or pass --forget"
-        return risk if line.copies else ""
-    cell, _ = split_node_name(line.node)
-    in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
-    others = [each for each in in_cell if not (each.draining or each.store)]
-    if any(each.alive for each in others):
-        return ""
-    outcome = "the drain evicts the groups that no shared store takes"
-    if others:
-        names = abbreviate_names([each.node for each in others])
-        outcome = f"unless {names} returns within directory.absent_limit, {outcome}"
-    return f"was the last node in service: {outcome}"
-
-
-@_explain_lost_contact("drain")
-def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeLine]:
-    return find_node_lines(conn.fetch_status(), node)
-
-
-@_explain_lost_contact("drain")
-def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> answers.Awaited:
-    def format_progress(last: answers.Awaited) -> str:
-        if last.missing_nodes:
-            wait = describe_drain_wait(last.missing_nodes, last.wait_causes)
-            return f"{node} is still draining, and {wait}"
-        try:
-            lines = _fetch_node_lines(conn, node)
-        except CallFailed as failed:
-            if failed.refusal.reason != "Forbidden":
-                raise
-            return f"{node} is still draining"  # a node's key may not use `status`
-        progress = f"{node} is still draining: {sum(line.copies for line in lines)} copies are left"
-        if lines and not any(line.copies for line in lines):
-            return f"{node} is still draining: it has yet to report that its files are deleted"
-        if all(line.alive for line in lines):
-            return progress
-        return f"{progress}. It is unreachable: start it, or pass --forget"
-
-    query = commands.Await(conn.config.client, "", "drained", node=node)
-    return _wait_with_progress(cli, conn, query, format_progress)
-
-
-@_explain_lost_contact("drain")
-def _wait_while_drain_advances(
-    cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
-) -> answers.Awaited:
-    """Wait for a drain, until --timeout or until it has made no progress for `stall_ms`."""
-    deadline_ms = _compute_wait_deadline_ms(cli, conn)
-    stalled_ms = started_ms + stall_ms
-    query = commands.Await(conn.config.client, "", "drained", node=node)
-    step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
-    last: answers.Awaited | None = None
-    while (left_ms := min(deadline_ms, stalled_ms) - monotonic_ms()) > 0:
-        query.left_ms = left_ms
-        try:
-            awaited: answers.Awaited = conn.send_query(query, step_ms)
-            if awaited.outcome != "timeout":
-                return awaited
-            last = awaited
-            copies = _count_copies_left(conn, node, step_ms)
-            if copies < left:
-                left = copies
-                stalled_ms = monotonic_ms() + stall_ms
-        except CallFailed as failed:
-            if failed.refusal.reason not in NO_RESPONSE:
-                raise
-            time.sleep(POLL_MS / 1_000)
-    message = f"{node} is still draining: {left} copies are left"
-    if last is not None and last.missing_nodes:
-        message += f". It {describe_drain_wait(last.missing_nodes, last.wait_causes)}"
-    raise make_refusal("NodeNotReady", message)
-
-
-def _count_copies_left(conn: CliConnection, node: NodeName, timeout_ms: int) -> int:
-    """Repeat the drain command, whose response has the count. A node's key may not use `status`."""
-    return _request_drain(conn, commands.Drain(node), 0, timeout_ms).copies
-
-
-def _request_drain(
-    conn: CliConnection, body: commands.Drain, deadline_ms: int, timeout_ms: int
-) -> answers.DrainAccepted:
-    """Send a drain command, retrying until `deadline_ms` if the node has not registered yet.
-
-    A deadline of 0 disables the retries.
-    """
-    while True:
-        try:
-            accepted: answers.DrainAccepted = conn.send_command(body, timeout_ms)
-            return accepted
-        except CallFailed as failed:
-            if failed.refusal.reason != "UnknownNode" or not deadline_ms:
-                raise
-            if monotonic_ms() >= deadline_ms:
-                raise make_refusal(
-                    "UnknownNode",
-                    f"timed out waiting for {body.node} to register; check its node.advertise",
-                ) from None
-            time.sleep(POLL_MS / 1_000)
-
-
-@click.command("drain-runs")
-@click.option("--off", is_flag=True, help="Store runs again.")
-@pass_cli
-def run_drain_runs_command(cli: CliContext, off: bool) -> None:
-    """Evict all runs, before a downgrade to a release without them.
-
-    Single chunks stay. Clients store only single chunks until the directory restarts or fails over.
-    Waits for the holds on runs to end, and for returning nodes; only --timeout limits the wait.
-    """
-    with CliConnection(cli) as conn:
-        deadline_ms = _compute_wait_deadline_ms(cli, conn)
-        report_ms = monotonic_ms() + PROGRESS_MS
-        left = conn.send_command(commands.DrainRuns(not off)).copies
-        answered_ms = monotonic_ms()
-        while left and not off:
-            message = (
-                f"{left} runs or returning nodes are left; "
-                "held runs are evicted after their release"
-            )
-            if monotonic_ms() >= deadline_ms:
-                raise make_refusal("Pinned", message)
-            if monotonic_ms() >= report_ms:
-                cli.print_progress(message)
-                report_ms += PROGRESS_MS
-            time.sleep(DRAIN_PAUSE_S)
-            with _explain_lost_contact("drain"):
-                try:
-                    left = conn.send_command(commands.DrainRuns()).copies
-                    answered_ms = monotonic_ms()
-                except CallFailed as failed:
-                    _pause_before_retry(failed, deadline_ms, answered_ms)
-    outcome = "stored again" if off else "drained"
-    cli.print_result({"outcome": outcome, "runs": left}, lambda: [f"runs {outcome}"])
-
-
 COMMANDS = (
     run_move_command,
     run_evict_command,
     run_replicate_command,
-    run_drain_command,
-    run_drain_runs_command,
 )

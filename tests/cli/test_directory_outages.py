@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 import pinfold
-from pinfold.cli import moves
+from pinfold.cli import drain, waits
 from pinfold.cli.calls import CliConnection
 from pinfold.core import commands
 from pinfold.core.client.calls import Ask, Do
@@ -35,7 +35,7 @@ def is_poll(op):
 )
 def test_long_wait_outlasts_an_outage_that_opens_the_breaker(capfd, monkeypatch, command):
     real_call = CliConnection.call
-    monotonic_ms = moves.monotonic_ms
+    monotonic_ms = waits.monotonic_ms
     answered = []
     failures = []
 
@@ -66,9 +66,10 @@ def test_long_wait_outlasts_an_outage_that_opens_the_breaker(capfd, monkeypatch,
         cache.pin_cache(keys[0])
         monkeypatch.setattr(CliConnection, "call", call)
         # Each response seems to take as long as the directory may be silent.
-        monkeypatch.setattr(
-            moves, "monotonic_ms", lambda: monotonic_ms() + len(answered) * moves.SILENCE_MS
-        )
+        for module in (drain, waits):
+            monkeypatch.setattr(
+                module, "monotonic_ms", lambda: monotonic_ms() + len(answered) * waits.SILENCE_MS
+            )
         cli = make_cli_runner(capfd, [f"--config={cluster.config_file}"])
 
         result = cli(f"--endpoints={cluster.endpoint}", *command.split())

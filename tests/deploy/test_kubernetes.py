@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 import pinfold
-from pinfold.cli import moves
+from pinfold.cli import drain as drain_module
 from pinfold.cli.calls import CliConnection
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
@@ -248,7 +248,7 @@ def test_drain_waits_only_while_it_advances(
         keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(4)]
         holds = [cache.put_cache(key, [b"kv"], keep_pin=True).hold for key in keys]
         polls = []
-        count = moves._count_copies_left
+        count = drain_module._count_copies_left
 
         def release_one_and_count(conn: CliConnection, node: Any, _timeout_ms: int) -> Any:
             """Each poll takes 20 s of the command's clock. The last pin is never released."""
@@ -270,9 +270,10 @@ def test_drain_waits_only_while_it_advances(
             ],
         )
         with monkeypatch.context() as patch:
-            patch.setattr(moves, "_count_copies_left", release_one_and_count)
-            patch.setattr("pinfold.cli.moves.monotonic_ms", lambda: sum(polls))
-            patch.setattr("pinfold.cli.moves.STALL_POLL_MS", 300)
+            patch.setattr(drain_module, "_count_copies_left", release_one_and_count)
+            patch.setattr("pinfold.cli.drain.monotonic_ms", lambda: sum(polls))
+            patch.setattr("pinfold.cli.waits.monotonic_ms", lambda: sum(polls))
+            patch.setattr("pinfold.cli.drain.STALL_POLL_MS", 300)
             assert "1 copies are left" in drain("--timeout=9m", "--stall=30s", code=None).err
         assert len(polls) == 5
         assert "still draining" in drain("--timeout=2s", code=None).err

@@ -214,7 +214,7 @@ def test_accepted_command_never_claims_to_have_had_no_effect(capfd, monkeypatch)
             cluster.resume("directory")
 
     monkeypatch.setattr(CliConnection, "send_query", ask_paused_directory)
-    monkeypatch.setattr("pinfold.cli.moves.SILENCE_MS", 0)
+    monkeypatch.setattr("pinfold.cli.waits.SILENCE_MS", 0)
     with make_small_cluster("n1", "n2") as cluster:
         cli = make_site_cli(capfd, cluster)
         put = "put", str(cluster.config_file), "--node=n1", "--model"

@@ -1,0 +1,250 @@
+"""The commands `drain` and `drain-runs`."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from pinfold.cli.calls import CliConnection, make_refusal
+from pinfold.cli.common import (
+    DURATION,
+    CliContext,
+    pass_cli,
+)
+from pinfold.cli.node_names import find_node_lines, resolve_node_name
+from pinfold.cli.problems import abbreviate_names, describe_drain_wait
+from pinfold.cli.waits import (
+    NO_RESPONSE,
+    POLL_MS,
+    PROGRESS_MS,
+    compute_wait_deadline_ms,
+    explain_lost_contact,
+    pause_before_retry,
+    wait_with_progress,
+)
+from pinfold.client.cells.labels import split_node_name
+from pinfold.client.loop import CallFailed
+from pinfold.core import answers, commands
+from pinfold.core.ids import NodeName
+from pinfold.loops.logs import escape_unprintable
+from pinfold.system.clock import monotonic_ms
+
+STALL_POLL_MS = 2_000
+DRAIN_PAUSE_S = 0.01
+
+
+@click.command("drain")
+@click.argument("node", required=False, default="")
+@click.option("--off", is_flag=True, help="Return the node to service.")
+@click.option("--forget", is_flag=True, help="Retire a stopped node for good, and drop its copies.")
+@click.option(
+    "--wait/--no-wait",
+    default=False,
+    help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
+)
+@click.option(
+    "--stall",
+    default="0",
+    type=DURATION,
+    help="With --wait: also fail if no copy leaves the node for this long.",
+)
+@pass_cli
+def run_drain_command(
+    cli: CliContext, node: str, off: bool, forget: bool, wait: bool, stall: int
+) -> None:
+    """Move all groups off a node.
+
+    No new groups are placed on a draining node. The default node is node.name. Purges and other
+    drains stop waiting for a node that is drained while it is unreachable.
+
+    In a full cell, a drain evicts what does not fit. It first waits for any node that has space and
+    may recover, unless --wait has a short --timeout or --stall.
+    """
+    node = node or cli.config.settings.node.name
+    if not node:
+        raise click.UsageError("no node given: pass its name, or set node.name")
+    if off and forget:
+        raise click.UsageError("pass either --off or --forget")
+    if stall and (off or forget or not wait):
+        raise click.UsageError("--stall needs --wait, without --off or --forget")
+    started_ms = monotonic_ms()
+    outcome = "used again" if off else "forgotten" if forget else "draining"
+    with CliConnection(cli) as conn:
+        name = resolve_node_name(cli, conn, node)
+        accepted = _request_drain(
+            conn,
+            commands.Drain(name, not off, forget),
+            monotonic_ms() + conn.config.timeout_ms if off and wait else 0,
+            min(stall, conn.config.timeout_ms),
+        )
+        if forget and any(line.draining for line in _fetch_node_lines(conn, name)):
+            raise make_refusal("BadRequest", f"{name} was only drained: upgrade the directory")
+        if not (off or forget):
+            _warn_of_lost_groups(conn, name)
+        result = None
+        if stall:
+            result = _wait_while_drain_advances(cli, conn, name, accepted.copies, started_ms, stall)
+        elif wait and not off and not forget:
+            result = _wait_for_drain(cli, conn, name)
+    outcome = outcome if result is None else result.outcome
+    document = {"node": node, "outcome": outcome, "copies": accepted.copies}
+    summary = f"{node} {outcome}, {accepted.copies} copies at the start"
+    if result is not None and result.evicted_groups >= 0:
+        document["evicted_groups"] = result.evicted_groups
+        document["is_count_complete"] = result.is_count_complete
+        summary += f", {result.evicted_groups} groups evicted"
+        if not result.is_count_complete:
+            summary += " (incomplete, because the directory has restarted or failed over)"
+    cli.print_result(document, lambda: [summary])
+
+
+def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
+    """Warn on stderr, also with --json, if the node's groups cannot move to another node now."""
+    try:
+        report = conn.fetch_status()
+    except CallFailed:  # a node's key may not use `status`, and the drain has begun in any case
+        return
+    for line in find_node_lines(report, node):
+        if risk := _describe_drain_risk(report, line):
+            click.echo(escape_unprintable(f"warning: {line.node} {risk}"), err=True)
+
+
+def _describe_drain_risk(report: answers.StatusReport, line: answers.NodeLine) -> str:
+    if not line.alive:
+        risk = "is down, so its copies cannot move: start it, or pass --forget"
+        return risk if line.copies else ""
+    cell, _ = split_node_name(line.node)
+    in_cell = [each for each in report.nodes if split_node_name(each.node)[0] == cell]
+    others = [each for each in in_cell if not (each.draining or each.store)]
+    if any(each.alive for each in others):
+        return ""
+    outcome = "the drain evicts the groups that no shared store takes"
+    if others:
+        names = abbreviate_names([each.node for each in others])
+        outcome = f"unless {names} returns within directory.absent_limit, {outcome}"
+    return f"was the last node in service: {outcome}"
+
+
+@explain_lost_contact("drain")
+def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeLine]:
+    return find_node_lines(conn.fetch_status(), node)
+
+
+@explain_lost_contact("drain")
+def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> answers.Awaited:
+    def format_progress(last: answers.Awaited) -> str:
+        if last.missing_nodes:
+            wait = describe_drain_wait(last.missing_nodes, last.wait_causes)
+            return f"{node} is still draining, and {wait}"
+        try:
+            lines = _fetch_node_lines(conn, node)
+        except CallFailed as failed:
+            if failed.refusal.reason != "Forbidden":
+                raise
+            return f"{node} is still draining"  # a node's key may not use `status`
+        progress = f"{node} is still draining: {sum(line.copies for line in lines)} copies are left"
+        if lines and not any(line.copies for line in lines):
+            return f"{node} is still draining: it has yet to report that its files are deleted"
+        if all(line.alive for line in lines):
+            return progress
+        return f"{progress}. It is unreachable: start it, or pass --forget"
+
+    query = commands.Await(conn.config.client, "", "drained", node=node)
+    return wait_with_progress(cli, conn, query, format_progress)
+
+
+@explain_lost_contact("drain")
+def _wait_while_drain_advances(
+    cli: CliContext, conn: CliConnection, node: NodeName, left: int, started_ms: int, stall_ms: int
+) -> answers.Awaited:
+    """Wait for a drain, until --timeout or until it has made no progress for `stall_ms`."""
+    deadline_ms = compute_wait_deadline_ms(cli, conn)
+    stalled_ms = started_ms + stall_ms
+    query = commands.Await(conn.config.client, "", "drained", node=node)
+    step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
+    last: answers.Awaited | None = None
+    while (left_ms := min(deadline_ms, stalled_ms) - monotonic_ms()) > 0:
+        query.left_ms = left_ms
+        try:
+            awaited: answers.Awaited = conn.send_query(query, step_ms)
+            if awaited.outcome != "timeout":
+                return awaited
+            last = awaited
+            copies = _count_copies_left(conn, node, step_ms)
+            if copies < left:
+                left = copies
+                stalled_ms = monotonic_ms() + stall_ms
+        except CallFailed as failed:
+            if failed.refusal.reason not in NO_RESPONSE:
+                raise
+            time.sleep(POLL_MS / 1_000)
+    message = f"{node} is still draining: {left} copies are left"
+    if last is not None and last.missing_nodes:
+        message += f". It {describe_drain_wait(last.missing_nodes, last.wait_causes)}"
+    raise make_refusal("NodeNotReady", message)
+
+
+def _count_copies_left(conn: CliConnection, node: NodeName, timeout_ms: int) -> int:
+    """Repeat the drain command, whose response has the count. A node's key may not use `status`."""
+    return _request_drain(conn, commands.Drain(node), 0, timeout_ms).copies
+
+
+def _request_drain(
+    conn: CliConnection, body: commands.Drain, deadline_ms: int, timeout_ms: int
+) -> answers.DrainAccepted:
+    """Send a drain command, retrying until `deadline_ms` if the node has not registered yet.
+
+    A deadline of 0 disables the retries.
+    """
+    while True:
+        try:
+            accepted: answers.DrainAccepted = conn.send_command(body, timeout_ms)
+            return accepted
+        except CallFailed as failed:
+            if failed.refusal.reason != "UnknownNode" or not deadline_ms:
+                raise
+            if monotonic_ms() >= deadline_ms:
+                raise make_refusal(
+                    "UnknownNode",
+                    f"timed out waiting for {body.node} to register; check its node.advertise",
+                ) from None
+            time.sleep(POLL_MS / 1_000)
+
+
+@click.command("drain-runs")
+@click.option("--off", is_flag=True, help="Store runs again.")
+@pass_cli
+def run_drain_runs_command(cli: CliContext, off: bool) -> None:
+    """Evict all runs, before a downgrade to a release without them.
+
+    Single chunks stay. Clients store only single chunks until the directory restarts or fails over.
+    Waits for the holds on runs to end, and for returning nodes; only --timeout limits the wait.
+    """
+    with CliConnection(cli) as conn:
+        deadline_ms = compute_wait_deadline_ms(cli, conn)
+        report_ms = monotonic_ms() + PROGRESS_MS
+        left = conn.send_command(commands.DrainRuns(not off)).copies
+        answered_ms = monotonic_ms()
+        while left and not off:
+            message = (
+                f"{left} runs or returning nodes are left; "
+                "held runs are evicted after their release"
+            )
+            if monotonic_ms() >= deadline_ms:
+                raise make_refusal("Pinned", message)
+            if monotonic_ms() >= report_ms:
+                cli.print_progress(message)
+                report_ms += PROGRESS_MS
+            time.sleep(DRAIN_PAUSE_S)
+            with explain_lost_contact("drain"):
+                try:
+                    left = conn.send_command(commands.DrainRuns()).copies
+                    answered_ms = monotonic_ms()
+                except CallFailed as failed:
+                    pause_before_retry(failed, deadline_ms, answered_ms)
+    outcome = "stored again" if off else "drained"
+    cli.print_result({"outcome": outcome, "runs": left}, lambda: [f"runs {outcome}"])
+
+
+COMMANDS = (run_drain_command, run_drain_runs_command)
