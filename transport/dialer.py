@@ -434,9 +434,12 @@ class Dialer(Reactor):
             dealer.send(bytes(encode_message(hello, self.name, store=self.store_id)[0]))
 
     def _read_zmq_socket(self, link: Link, dealer: Dealer) -> None:
-        self._read_socket(dealer, lambda frames: self._on_frames(link.endpoint, frames))
+        self._read_socket(dealer, lambda frames: self._on_dealer_frames(link, dealer, frames))
         if link.state is LinkState.UP and link.outbox.has_frames:
             self._flush_link(link, dealer)
+
+    def _on_dealer_frames(self, link: Link, dealer: Dealer, frames: list[memoryview]) -> None:
+        self._on_frames(link.endpoint, frames)
 
     def _screen_message_and_identify_sender(
         self, connection: ConnectionKey, envelope: Envelope

@@ -5,7 +5,7 @@
 With authentication, each peer's name ends in its public key. The transport accepts a name only from
 a connection that has proved ownership of that key. The receiver of a message can therefore take the
 key from the sender's name, and look up its role in the `Allowlist`. Without authentication, names
-have no key and every peer is admitted.
+have no key, and a server checks only its peers' users (`own_user.py`).
 
 The directory reads the allowlist from a file and its nodes poll the directory, so the list is
 maintained in one place. A node that cannot reach its directory keeps the last list it received.
@@ -85,19 +85,25 @@ class Allowlist:
     """The access keys that a server admits, with the role of each.
 
     `read` is a function that returns the list if it has changed, and otherwise None. A node has no
-    such function, and requests the list from the first of its `directories`.
+    such function, and requests the list from the first of its `directories`. A directory passes
+    its `own_key`, with which a key command on its host confirms a revocation.
     """
 
     def __init__(
         self,
         read: Callable[[], Mapping[str, str] | None] | None = None,
         directories: Sequence[str] = (),
+        own_key: str = "",
     ) -> None:
         self._read = read
         self._directory_roles = {public_key_of(directory): DIRECTORY for directory in directories}
+        if own_key:
+            self._directory_roles[own_key] = DIRECTORY
         self.upstream = Peer(directories[0]) if directories else None
         """The directory from which the list is requested, or None if there is none."""
         self.roles: dict[str, str] = dict(self._directory_roles)
+        self.entries: tuple[tuple[str, str], ...] = ()
+        """The current list, sorted, and without the keys of directories."""
         self.version = ""
         """A hash of the current list, or "" until a list is loaded."""
         self.reload()
@@ -112,12 +118,12 @@ class Allowlist:
 
     def replace_roles(self, roles: Mapping[str, str]) -> bool:
         """Replace the list, and return whether it has changed."""
-        entries = sorted(roles.items())
         version = hash_roles(roles)
         if version == self.version:
             return False
         self.version = version
-        self.roles = dict(entries) | self._directory_roles
+        self.entries = tuple(sorted(roles.items()))
+        self.roles = dict(self.entries) | self._directory_roles
         return True
 
     def is_server(self, peer: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from socket import create_server, socket
 from typing import Any, Final
@@ -43,8 +44,14 @@ from pinfold.transport.envelope import (
     WriteRun,
 )
 from pinfold.transport.keys import Allowlist, KeyPair, public_key_of, strip_public_key
-from pinfold.transport.links import LinkState
-from pinfold.transport.local_sockets import SocketFile, describe_own_socket, read_peer_user
+from pinfold.transport.links import Link, LinkState
+from pinfold.transport.local_sockets import (
+    SocketFile,
+    describe_own_socket,
+    is_own_user_outside_containers,
+    read_peer_user,
+)
+from pinfold.transport.own_user import OwnUserRule
 from pinfold.transport.queues import (
     PART_HEADER_BYTES,
     InboundLink,
@@ -54,7 +61,7 @@ from pinfold.transport.queues import (
 )
 from pinfold.transport.reactor import ConnectionKey
 from pinfold.transport.socket_keeper import SocketKeeper
-from pinfold.transport.sockets import NoRoute, Router
+from pinfold.transport.sockets import Dealer, NoRoute, Router
 
 _WILDCARD_PREFIXES: Final = ("tcp://0.0.0.0:", "tcp://[::]:")
 
@@ -70,7 +77,8 @@ class Listener(Dialer):
 
     `memory` is the descriptor of memory to share with same-host peers that `can_read` approves, or
     -1 for none. With a `key`, only peers on the `allowlist` are admitted, and traffic between hosts
-    is encrypted. If `plain` is set, only handshakes are encrypted.
+    is encrypted. If `plain` is set, only handshakes are encrypted. Without a key, `own_user_only`
+    refuses all peers but this process's user and root on this host.
 
     Raises `CannotBind` if it cannot listen.
     """
@@ -87,7 +95,13 @@ class Listener(Dialer):
         key: KeyPair | None = None,
         allowlist: Allowlist | None = None,
         plain: bool = False,
+        own_user_only: bool = False,
     ) -> None:
+        self.keys_with_memory: set[str] = set()
+        """The keys that have been given the memory in a container or as another user.
+
+        Linux cannot take a mapping back, so only a restart ends their access.
+        """
         self.standby = ""
         """If not "", handshakes are not completed, and peers receive this text instead."""
         self._directories: tuple[Peer, ...] = ()
@@ -95,12 +109,19 @@ class Listener(Dialer):
         self._can_read = can_read
         self._allowlist = allowlist or Allowlist()
         self._next_refresh_ms = 0
-        self._router = Router(bind, limits, key, self._authorize_access_key)
+        self._user_rule = OwnUserRule(bind) if own_user_only and key is None else None
+        try:
+            self._router = Router(
+                bind, limits, key, self._authorize_access_key, checks_senders=own_user_only
+            )
+        except CannotBind:
+            self._close_user_rule()
+            raise
         if not advertise and (
             strip_public_key(self._router.address).startswith(_WILDCARD_PREFIXES)
             or not is_endpoint(self._router.address)
         ):
-            self._router.close()
+            self._close_router()
             raise CannotBind(
                 f"cannot derive an advertised address from {bind}: pass --advertise tcp://HOST:PORT"
             )
@@ -120,7 +141,7 @@ class Listener(Dialer):
         try:
             self._unix_listener = listen_unix()
         except OSError as error:
-            self._router.close()
+            self._close_router()
             self._selector.close()
             self._close_post_queue()
             raise CannotBind(f"cannot create the socket for same-host peers: {error}") from error
@@ -200,15 +221,19 @@ class Listener(Dialer):
         if self._direct_port and not self._is_encrypted:
             welcome.near += f" {self._direct_port}"
 
-    def _may_map_memory(self, peer: str, pipe: Pipe) -> bool:
-        """Return whether a peer gets descriptors of the shared memory on this socket.
+    def _grant_memory(self, peer: str, pipe: Pipe) -> bool:
+        """Return whether a peer gets descriptors of the shared memory on this socket, and note it.
 
         Another user needs both an access key and the socket file, which an operator mounts for it.
         """
         if self._memory < 0 or pipe.is_tcp or not self._can_read(peer):
             return False
         is_file = isinstance(pipe.socket.getsockname(), str)  # an abstract name is bytes
-        return (is_file and self._key is not None) or read_peer_user(pipe.socket) == os.geteuid()
+        if not (is_file and self._key is not None) and read_peer_user(pipe.socket) != os.geteuid():
+            return False
+        if self._key is not None and not is_own_user_outside_containers(pipe.socket):
+            self.keys_with_memory.add(public_key_of(peer))
+        return True
 
     def announce_directories(self, addresses: tuple[Peer, ...]) -> None:
         """Send the addresses of the leader and its standbys to all present and future peers."""
@@ -289,8 +314,27 @@ class Listener(Dialer):
             self._socket_file.close()
         if self._tcp_listener is not None:
             self._tcp_listener.close()
-        self._router.close()
+        self._close_router()
         return unsent
+
+    def _close_router(self) -> None:
+        self._router.close()
+        self._close_user_rule()
+
+    def _close_user_rule(self) -> None:
+        if self._user_rule is not None:
+            self._user_rule.close()
+
+    def _is_user_admitted(self, connection: ConnectionKey, check: Callable[[], None]) -> bool:
+        """Run a check of a peer's user. A refused peer gets the reason, unless it has left."""
+        try:
+            check()
+        except UnknownKey as error:
+            self._on_peer_error(connection, error)
+            return False
+        except OSError:
+            return False
+        return True
 
     def _authorize_access_key(self, key: str, address: str, since_ms: int) -> bool | None:
         """Return whether an access key is on the allowlist.
@@ -451,6 +495,12 @@ class Listener(Dialer):
         if frames is None and not pipe.is_closed:
             return
         greeting = b"" if frames is None else bytes(frames[0])
+        if self._user_rule is not None:
+            try:
+                self._user_rule.check_peer(pipe.socket)
+            except (UnknownKey, OSError):
+                self._close_pipe(pipe)
+                return
         if self._try_accept_stream(pipe, greeting):
             return
         inbound = self._inbound.find_by_routing_id(greeting)
@@ -459,7 +509,7 @@ class Listener(Dialer):
             return
         del self._unidentified[pipe.fd]
         pipe.frame_bytes_max = self.limits.frame_bytes_max + PART_HEADER_BYTES
-        if self._may_map_memory(inbound.identity, pipe):
+        if self._grant_memory(inbound.identity, pipe):
             pipe.share_memory(self._memory)
         if pipe.is_tcp:
             pipe.send(self._encode_control_message(Probe(), inbound.outbox.version))
@@ -502,11 +552,25 @@ class Listener(Dialer):
         self._assembler.drop_partial_message(inbound.routing_id)
         self._mark_unreachable(inbound.identity)
 
+    def _on_dealer_frames(self, link: Link, dealer: Dealer, frames: list[memoryview]) -> None:
+        # Another user can take the port of a stopped server, and would then send its orders.
+        if self._user_rule is not None and link.state is not LinkState.UP:
+            check = partial(dealer.check_server, self._user_rule.check_peer)
+            if not self._is_user_admitted(link.endpoint, check):
+                return
+        super()._on_dealer_frames(link, dealer, frames)
+
     def _read_router_socket(self) -> None:
         self._read_socket(self._router, self._on_router_frames)
 
     def _on_router_frames(self, received: tuple[bytes, list[memoryview]]) -> None:
         routing_id, frames = received
+        if self._user_rule is not None:
+            check = partial(
+                self._router.check_last_sender, self._user_rule.check_peer, self._now_ms
+            )
+            if not self._is_user_admitted(routing_id, check):
+                return
         if self._inbound.find_by_routing_id(routing_id) is None:
             size = sum(map(len, frames))
             if size > self.limits.stranger_bytes_max:
@@ -593,9 +657,7 @@ class Listener(Dialer):
             if message.version != self._allowlist.version and self._allowlist.role_of(
                 source
             ).startswith("node:"):
-                self._send_control_message(
-                    routing_id, KeysTold(tuple(self._allowlist.roles.items()))
-                )
+                self._send_control_message(routing_id, KeysTold(self._allowlist.entries))
             return False
         return True
 

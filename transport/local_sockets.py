@@ -31,6 +31,17 @@ def read_peer_user(sock: socket.socket) -> int:
     return int(user)
 
 
+def is_own_user_outside_containers(sock: socket.socket) -> bool:
+    """Return whether a Unix socket's peer is known to have this process's user and namespaces."""
+    credentials = sock.getsockopt(socket.SOL_SOCKET, SO_PEERCRED, _CREDENTIALS.size)
+    process, user, _ = _CREDENTIALS.unpack(credentials)
+    # A process that this namespace cannot see has the ID 0, and so no entry in /proc.
+    return user == os.geteuid() and all(
+        _identify_namespace(kind, process) == _identify_namespace(kind) != ""
+        for kind in ("mnt", "net", "pid", "user")
+    )
+
+
 def read_host_id() -> str:
     """Return the kernel's boot ID, which the containers of a host share, or "" if it is hidden."""
     with suppress(OSError):
@@ -43,9 +54,9 @@ def _identify_file(file: str) -> str:
     return f"{status.st_dev}:{status.st_ino}"
 
 
-def _identify_namespace(kind: str) -> str:
+def _identify_namespace(kind: str, process: int | str = "self") -> str:
     with suppress(OSError):
-        return _identify_file(f"/proc/self/ns/{kind}")
+        return _identify_file(f"/proc/{process}/ns/{kind}")
     return ""
 
 

@@ -85,7 +85,7 @@ class ServerWire(WriteRunListener):
             return
         del self._unidentified[pipe.fd]
         self._selector.unregister(pipe.fd)
-        may_map = self._may_map_memory(client, pipe)
+        may_map = self._grant_memory(client, pipe)
         self._streams.accept(pipe.socket, client, challenge.handshake, may_map)
 
     def _disconnect_revoked_peers(self) -> None:

@@ -28,8 +28,8 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import zmq
@@ -112,6 +112,8 @@ def generate_key_pair() -> KeyPair:
 
 _ZAP_DOMAIN: Final = b"pinfold"
 Authorizer = Callable[[str, str, int], bool | None]
+PeerCheck = Callable[[socket.socket], None]
+"""Raises if the peer of a connection may not be served."""
 
 
 def _enable_curve(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
@@ -126,16 +128,26 @@ def _enable_curve(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
         socket.setsockopt(zmq.CURVE_SERVERKEY, decode_key(server_key))
     else:
         socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
-        # Otherwise every peer would be admitted while no ZAP handler exists.
-        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+
+
+@contextmanager
+def _borrow_connection(frame: zmq.Frame) -> Iterator[socket.socket]:
+    """Yield the socket at the descriptor that has delivered `frame`. Raises OSError.
+
+    ZeroMQ may have closed that connection since, and the descriptor may belong to another.
+    """
+    connection = socket.socket(fileno=int(frame.get(zmq.SRCFD)))
+    try:
+        yield connection
+    finally:
+        connection.detach()
 
 
 class ZapHandler:
     """Answers ZeroMQ's authentication requests (ZAP 1.0, RFC 27).
 
     ZeroMQ asks only once per connection, when it opens. A context can have only one handler, so a
-    server with an access key has its own context.
+    server that checks its peers has its own context.
 
     `authorize` is called in the transport's loop with the key, the peer's address and the time of
     the request. If it returns None, the decision is pending, and the next `answer_requests` calls
@@ -146,6 +158,8 @@ class ZapHandler:
         self._shared_context = shared_context
         self._authorize = authorize
         self._pending: list[tuple[list[bytes], tuple[str, str, int]]] = []
+        self.accepted = 0
+        """How many connections have been accepted."""
         self.socket: _Socket = shared_context.acquire().socket(zmq.ROUTER)
         self.socket.bind("inproc://zeromq.zap.01")
 
@@ -153,7 +167,7 @@ class ZapHandler:
         """Read new authentication requests, and answer those that can be decided.
 
         An accepted key is returned as the user ID, which ZeroMQ attaches to each message of that
-        connection.
+        connection. A connection without a key gets its serial number instead.
         """
         while True:
             try:
@@ -171,13 +185,12 @@ class ZapHandler:
             is_allowed = self._authorize(*request)
             if is_allowed is None:
                 self._pending.append((header, request))
+            elif is_allowed:
+                self.accepted += 1
+                user_id = request[0] or str(self.accepted)
+                self.socket.send_multipart([*header, b"200", b"", user_id.encode(), b""])
             else:
-                response = (
-                    (b"200", b"", request[0].encode())
-                    if is_allowed
-                    else (b"400", b"unknown key", b"")
-                )
-                self.socket.send_multipart([*header, *response, b""])
+                self.socket.send_multipart([*header, b"400", b"unknown key", b"", b""])
 
     def close(self) -> None:
         self.socket.close(0)
@@ -224,6 +237,7 @@ class _ZmqSocket:
             raise error_type(f"cannot create a socket: {error}") from error
         _configure_socket(self.socket, limits)
         self.monitor: _Socket | None = None
+        self._last_frame: zmq.Frame | None = None
         self.on_send: Callable[[Any], object] = do_nothing
         """Called with the socket at each send, so that the `Selector` queries its readiness
         again.
@@ -396,7 +410,14 @@ class Dealer(_ZmqSocket):
             return None
         if not self.host:
             self.host = str(frames[0].get("Peer-Address"))
+        self._last_frame = frames[0]
         return [frame.buffer for frame in frames]
+
+    def check_server(self, check: PeerCheck) -> None:
+        """Apply `check` to the connection of the last message. Raises OSError if it is gone."""
+        assert self._last_frame is not None
+        with _borrow_connection(self._last_frame) as connection:
+            check(connection)
 
     def take_state_changes(self) -> list[bool]:
         """Return the connection's state changes since the last call.
@@ -413,6 +434,9 @@ class Dealer(_ZmqSocket):
 class Router(_ZmqSocket):
     """A listening socket, whose `address` is the address actually bound.
 
+    With a `key`, `authorize` decides on each connection. Without one, `checks_senders` enables
+    `check_last_sender`.
+
     The constructor raises `CannotBind` on failure.
     """
 
@@ -425,16 +449,25 @@ class Router(_ZmqSocket):
         limits: Limits,
         key: KeyPair | None = None,
         authorize: Authorizer = lambda *_: False,
+        *,
+        checks_senders: bool = False,
     ) -> None:
-        super().__init__(
-            zmq.ROUTER, limits, CannotBind, _default_context if key is None else _SharedContext()
-        )
+        uses_zap = key is not None or checks_senders
+        context = _SharedContext() if uses_zap else _default_context
+        super().__init__(zmq.ROUTER, limits, CannotBind, context)
         self.zap_handler: ZapHandler | None = None
+        if uses_zap:
+            self.zap_handler = ZapHandler(context, authorize if key else self._accept_without_key)
+            self.socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
+            # Otherwise every peer would be admitted while no ZAP handler exists.
+            self.socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         if key is not None:
-            self.zap_handler = ZapHandler(self._shared_context, authorize)
             _enable_curve(self.socket, key)
         self._lock_fd = -1
-        self._last_frame: zmq.Frame | None = None
+        self._earlier_serials: dict[int, int] = {}
+        """For each open connection's descriptor, the last serial number given out before it."""
+        self._checked_serials: dict[int, int] = {}
+        """For each descriptor, the serial number of the last connection that passed its check."""
         # Accept times of the connections without a handshake, by file descriptor.
         self._unidentified: dict[int, int] = {}
         self._identified: dict[int, bytes] = {}  # routing IDs after the handshake, by descriptor
@@ -465,9 +498,36 @@ class Router(_ZmqSocket):
         for event, fd in self.read_monitor_events():
             if event == zmq.EVENT_ACCEPTED:
                 self._unidentified[fd] = now_ms
+                self._earlier_serials[fd] = self.zap_handler.accepted if self.zap_handler else 0
             else:
+                self._earlier_serials.pop(fd, None)
                 self._unidentified.pop(fd, None)
                 self._identified.pop(fd, None)
+
+    def _accept_without_key(self, _key: str, _address: str, now_ms: int) -> bool:
+        self.track_connections(now_ms)  # the accept event must precede the serial number
+        return True
+
+    def check_last_sender(self, check: PeerCheck, now_ms: int) -> None:
+        """Apply `check` once to the connection of the last message. Raises OSError if it is gone.
+
+        A message names only its descriptor, which a trusted peer's connection can have by the time
+        that the message is read. Its serial number tells the two apart.
+        """
+        assert self._last_frame is not None
+        fd = int(self._last_frame.get(zmq.SRCFD))
+        serial = int(self._last_frame.get("User-Id"))
+        if self._checked_serials.get(fd) == serial:
+            return
+        try:
+            with _borrow_connection(self._last_frame) as connection:
+                check(connection)
+        finally:
+            # ZeroMQ reports a disconnection before it frees the descriptor, so read events last.
+            self.track_connections(now_ms)
+            if serial <= self._earlier_serials.get(fd, serial):
+                raise ConnectionResetError
+        self._checked_serials[fd] = serial
 
     def diagnose_why_accept_fails(self) -> str:
         """Return why another connection cannot be accepted, or "" if it can."""

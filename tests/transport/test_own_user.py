@@ -1,0 +1,291 @@
+"""A server without access keys serves only its own user and root, on each of its sockets."""
+
+import os
+import socket
+import struct
+import subprocess
+import sys
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+from pinfold.core.ids import Peer
+from pinfold.core.requests import NodeStat
+from pinfold.transport import tcp_owners
+from pinfold.transport.base import CannotBind, UnknownKey
+from pinfold.transport.codec import encode_message
+from pinfold.transport.direct import Pipe
+from pinfold.transport.local_sockets import is_own_user_outside_containers
+from pinfold.transport.own_user import OwnUserRule
+from pinfold.transport.zmq import ServerWire
+from tests.support.other_user import NEEDS_ROOT, OTHER_USER, act_as
+from tests.support.waiting import wait_until
+
+ZMTP_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
+
+
+def has_ipv6():
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+NEEDS_IPV6 = pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6 loopback")
+
+
+def lack_sock_diag():
+    raise OSError("no sock_diag")
+
+
+@pytest.fixture(params=["sock_diag", "proc"])
+def kernel(request, monkeypatch, tmp_path):
+    """A kernel with only one of the two tables."""
+    if request.param == "proc":
+        monkeypatch.setattr(tcp_owners, "SockDiag", lack_sock_diag)
+    else:
+        try:
+            tcp_owners.SockDiag().close()
+        except OSError:
+            pytest.skip("this kernel has no sock_diag")
+        monkeypatch.setattr(tcp_owners, "PROC_NET", tmp_path)
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def rule(kernel):
+    with closing(OwnUserRule("tcp://127.0.0.1:0")) as rule:
+        yield rule
+
+
+def connect_pair(stack, user, listen="127.0.0.1", dial="127.0.0.1"):
+    """Return a socket of `user`, and the other end of its connection."""
+    listener = stack.enter_context(
+        socket.socket(socket.AF_INET6 if ":" in listen else socket.AF_INET)
+    )
+    listener.bind((listen, 0))
+    listener.listen()
+    with act_as(user):
+        peer = stack.enter_context(socket.create_connection((dial, listener.getsockname()[1])))
+    return peer, stack.enter_context(listener.accept()[0])
+
+
+@NEEDS_ROOT
+@pytest.mark.parametrize(
+    ("listen", "dial"),
+    [
+        ("127.0.0.1", "127.0.0.1"),
+        ("127.0.0.2", "127.0.0.2"),
+        pytest.param("::1", "::1", marks=NEEDS_IPV6),
+        pytest.param("127.0.0.1", "::ffff:127.0.0.1", marks=NEEDS_IPV6),
+        pytest.param("::ffff:127.0.0.1", "127.0.0.1", marks=NEEDS_IPV6),
+    ],
+)
+def test_users_are_told_apart_in_each_address_family(rule, stack, listen, dial):
+    accepted = {user: connect_pair(stack, user, listen, dial)[1] for user in (0, 7, OTHER_USER)}
+
+    with act_as(7):
+        rule.check_peer(accepted[7])
+        rule.check_peer(accepted[0])
+        with pytest.raises(UnknownKey, match=f"not user {OTHER_USER}.*allow_unauthenticated"):
+            rule.check_peer(accepted[OTHER_USER])
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_closed_socket_is_not_taken_for_roots(rule, stack, is_reset):
+    peer, accepted = connect_pair(stack, os.geteuid())
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_reset, 0))
+    peer.close()
+    with suppress(ConnectionResetError):
+        accepted.recv(1)
+
+    with pytest.raises(OSError):  # noqa: PT011  # its number depends on how the peer has left
+        rule.check_peer(accepted)
+
+
+def test_connected_peer_without_a_known_user_is_refused(rule, stack, monkeypatch):
+    _, accepted = connect_pair(stack, os.geteuid())
+    monkeypatch.setattr(type(rule._table), "find_peer_owner", lambda *_: None)
+
+    with pytest.raises(UnknownKey, match="not an unknown user"):
+        rule.check_peer(accepted)
+
+
+def test_burst_of_connections_needs_one_read_of_proc(stack, monkeypatch):
+    accepted = [connect_pair(stack, os.geteuid())[1] for _ in range(100)]
+    table = tcp_owners.ProcNet()
+    reads = []
+    read_tables = table._read_tables
+    monkeypatch.setattr(table, "_read_tables", lambda: reads.append(read_tables()))
+
+    assert {table.find_peer_owner(each) for each in accepted} == {os.geteuid()}
+    assert len(reads) < 10  # other tests' sockets can make a read skip rows
+
+
+def test_server_does_not_start_without_either_table(monkeypatch, tmp_path):
+    monkeypatch.setattr(tcp_owners, "SockDiag", lack_sock_diag)
+    monkeypatch.setattr(tcp_owners, "PROC_NET", tmp_path)
+
+    with pytest.raises(CannotBind, match=r"neither sock_diag nor.*allow_unauthenticated"):
+        ServerWire(own_user_only=True)
+    ServerWire().close()
+    ServerWire(f"ipc://{tmp_path}/s", own_user_only=True).close()
+
+
+def test_server_does_not_start_as_an_unmapped_user():
+    if subprocess.run(["sh", "-c", "unshare --user true"], check=False).returncode:
+        pytest.skip("needs user namespaces")
+    start = "from pinfold.transport.own_user import *; OwnUserRule('tcp://127.0.0.1:0')"
+    command = ["unshare", "--user", sys.executable, "-c", start]
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert "shows strangers under its own ID" in done.stderr
+
+
+@NEEDS_ROOT
+@pytest.mark.parametrize("user", [0, OTHER_USER])
+def test_other_user_outside_containers_could_not_read_the_data_anyway(user):
+    with act_as(user):
+        first, second = socket.socketpair()
+    with first, second:
+        assert is_own_user_outside_containers(first) is (user == 0)
+
+
+def make_query(name):
+    return NodeStat(Peer(name), "t")
+
+
+def open_zmtp(stack, server, user, routing_id):
+    """Complete ZeroMQ's handshake on a socket of `user`."""
+    with act_as(user):
+        if server.address.startswith("ipc://"):
+            sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+            sock.connect(server.address.removeprefix("ipc://").replace("@", "\0"))
+        else:
+            port = int(server.address.rpartition(":")[2])
+            sock = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+    ready = b"\x05READY"
+    for name, value in ((b"Socket-Type", b"DEALER"), (b"Identity", routing_id)):
+        ready += bytes([len(name)]) + name + struct.pack("!I", len(value)) + value
+    sock.sendall(ZMTP_GREETING + bytes([4, len(ready)]) + ready)
+    wait_for_bytes(server, sock, b"READY")
+    return sock
+
+
+def wait_for_bytes(server, sock, wanted):
+    """Run the server until `sock` has received `wanted`, and return the server's messages."""
+    received = bytearray()
+    messages = []
+
+    def has_arrived():
+        messages.extend(server.poll(5))
+        with suppress(BlockingIOError):
+            received.extend(sock.recv(65_536, socket.MSG_DONTWAIT))
+        return wanted in received
+
+    wait_until(has_arrived, f"{wanted} arrives", pause_s=0)
+    return messages
+
+
+def send_query(sock, name):
+    frame = bytes(encode_message(make_query(name), name)[0])
+    sock.sendall(bytes([0, len(frame)]) + frame)
+
+
+def receive_senders(server):
+    return [source for source, _ in wait_until(lambda: server.poll(5), pause_s=0)]
+
+
+@NEEDS_ROOT
+@pytest.mark.parametrize("scheme", ["tcp", "ipc"])
+def test_other_user_cannot_take_over_an_admitted_routing_id(
+    kernel, stack, scheme, monkeypatch, tmp_path
+):
+    monkeypatch.chdir(tmp_path)  # for the lock file
+    bind = "tcp://127.0.0.1:0" if scheme == "tcp" else f"ipc://@pinfold-{os.urandom(8).hex()}"
+    server = stack.enter_context(ServerWire(bind, own_user_only=True))
+    send_query(open_zmtp(stack, server, 0, b"id"), "client/a")
+    assert receive_senders(server) == ["client/a"]
+
+    stranger = open_zmtp(stack, server, OTHER_USER, b"id")
+    send_query(stranger, "client/a")
+
+    assert wait_for_bytes(server, stranger, b"keys.allow_unauthenticated") == []
+
+
+def find_descriptor(peer):
+    """Return the descriptor of this process at the other end of `peer`, or None."""
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError), socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as end:
+            if end.getpeername() == peer.getsockname():
+                return int(name)
+    return None
+
+
+@pytest.mark.own_process
+@pytest.mark.parametrize("user", [os.geteuid(), pytest.param(OTHER_USER, marks=NEEDS_ROOT)])
+def test_message_is_dropped_if_a_trusted_peer_has_its_descriptor_now(kernel, stack, user):
+    server = stack.enter_context(ServerWire(own_user_only=True))
+    successor = stack.enter_context(socket.socket())
+    stranger = open_zmtp(stack, server, user, b"first")
+    descriptor = find_descriptor(stranger)
+    send_query(stranger, "client/stranger")
+    stranger.shutdown(socket.SHUT_WR)
+    wait_until(lambda: not os.path.exists(f"/proc/self/fd/{descriptor}"), "ZeroMQ closes it")
+    successor.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
+    wait_until(lambda: os.path.exists(f"/proc/self/fd/{descriptor}"), "ZeroMQ uses it again")
+    assert find_descriptor(successor) == descriptor
+
+    messages = server.poll(0)
+    send_query(open_zmtp(stack, server, os.geteuid(), b"second"), "client/own")
+
+    assert (messages, receive_senders(server)) == ([], ["client/own"])
+
+
+@NEEDS_ROOT
+@pytest.mark.parametrize("family", [socket.AF_UNIX, socket.AF_INET])
+@pytest.mark.parametrize(("user", "senders"), [(0, ["client/a"]), (OTHER_USER, [])])
+def test_direct_socket_needs_more_than_the_routing_id(stack, family, user, senders):
+    server = stack.enter_context(ServerWire(own_user_only=True))
+    routing_id = bytes(range(1, 19))
+    send_query(open_zmtp(stack, server, 0, routing_id), "client/a")
+    receive_senders(server)
+    listener = server._unix_listener if family == socket.AF_UNIX else server._tcp_listener
+    with act_as(user):
+        sock = stack.enter_context(socket.socket(family))
+        sock.connect(listener.getsockname())
+    sock.setblocking(False)
+    pipe = Pipe(sock, 2**20)
+    pipe.send(routing_id)
+    pipe.send(bytes(encode_message(make_query("client/a"), "client/a")[0]))
+    received = []
+
+    def is_decided():
+        received.extend(source for source, _ in server.poll(5))
+        pipe.receive()
+        return received or pipe.is_closed
+
+    wait_until(is_decided, pause_s=0)
+    assert received == senders
+
+
+@NEEDS_ROOT
+def test_server_sends_nothing_to_another_users_server(stack):
+    node = stack.enter_context(ServerWire(own_user_only=True))
+    with act_as(OTHER_USER):
+        impostor = stack.enter_context(ServerWire())
+        node.send(impostor.address, make_query(node.address))
+        wait_until(lambda: impostor._router.monitor.poll(5), "it accepts", pause_s=0)
+    received = []
+
+    def is_refused():
+        received.extend(impostor.poll(5) + node.poll(5))
+        return node.take_problems()
+
+    assert f"not user {OTHER_USER}" in wait_until(is_refused, pause_s=0)[0].detail
+    assert received + impostor.poll(0) == []
