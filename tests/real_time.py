@@ -12,6 +12,8 @@ TESTS_BY_REASON = {
     "etcd keeps real time.": (
         "tests/backends/etcd",
         "tests/client/test_engine_outage.py::test_engine_keeps_its_hits_while_etcd_is_down",
+        "tests/processes/test_closed_cluster.py::TestWithEtcd",
+        "tests/processes/test_revocation.py::TestWithEtcd",
         "tests/processes/test_doctor_roles.py::test_each_host_gets_the_checks_of_its_role",
         "tests/processes/test_site.py::test_etcd_store_refuses_another_cell",
         "tests/processes/test_site.py::test_unnamed_store_is_claimed_only_by_its_own_cell",

@@ -1,8 +1,8 @@
 """The allowlist that directories share through etcd.
 
-Sharing it keeps a revoked access key revoked after a failover. The first directory's allowlist file
-seeds the list. After that only *edits* of a directory's file are applied, so a stale file has no
-effect.
+The first directory's allowlist file seeds the list. After that only *edits* of a directory's file
+are applied, so a stale file has no effect. Each revoked access key has an etcd key of its own, and
+no edit brings it back.
 """
 
 from __future__ import annotations
@@ -16,14 +16,24 @@ from pinfold.backends.metadata.etcd_client import EtcdClient
 
 ALLOWED: Final = b"k/allowed"
 MERGED_FILES: Final = b"k/file/"
+REVOKED: Final = b"k/revoked/"
+OPERATIONS_MAX: Final = 100
+"""etcd allows 128 operations in a transaction."""
 Roles = dict[str, str]
 
 
 class SharedAllowlist:
-    """The role of each public key, stored in etcd. `roles` is the result of the last `read`."""
+    """The role of each public key, stored in etcd.
+
+    `roles` and `revoked` are the result of the last `read`, and have no key in common.
+    """
 
     def __init__(self, etcd: EtcdClient) -> None:
         self.roles: Roles = {}
+        self.revoked: Roles = {}
+        self._stored: Roles = {}
+        """The list as it is in etcd, where release 0.11 may have added a revoked key again."""
+        self._revoked_revision = 0
         self.revision = 0
         """The etcd revision of the allowlist, or 0 until one exists."""
         self._etcd = etcd
@@ -34,15 +44,42 @@ class SharedAllowlist:
             for entry in self._etcd.read_prefix_snapshot(
                 ALLOWED, min_mod_revision=self.revision + 1
             ).values():
-                self.roles = json.loads(entry.value)
+                self._stored = json.loads(entry.value)
                 self.revision = entry.mod_revision
+            view = self._etcd.read_prefix_snapshot(
+                REVOKED, min_mod_revision=self._revoked_revision + 1
+            )
+            self._revoked_revision = view.revision
+            if view:
+                self.revoked = self.revoked | {
+                    name.removeprefix(REVOKED).decode(): entry.value.decode()
+                    for name, entry in view.items()
+                }
+            self.roles = self._drop_revoked(self._stored)
             return self.roles
+
+    def _drop_revoked(self, roles: Mapping[str, str]) -> Roles:
+        return {key: role for key, role in roles.items() if key not in self.revoked}
+
+    def revoke(self, revoked: Mapping[str, str]) -> None:
+        """Revoke these keys for good, and take all revoked keys off the list."""
+        etcd = self._etcd
+        with self._lock:
+            self.read()
+            puts = [
+                etcd.make_put(REVOKED + key.encode(), role.encode())
+                for key, role in self._drop_revoked(revoked).items()
+            ]
+            for start in range(0, len(puts), OPERATIONS_MAX):
+                etcd.run_transaction([], puts[start : start + OPERATIONS_MAX])
+            if puts or self.roles != self._stored:
+                self.update(lambda roles: roles)
 
     def update(self, change: Callable[[Roles], Mapping[str, str]]) -> None:
         """Apply the idempotent function `change` to the allowlist atomically."""
         etcd = self._etcd
         with self._lock:
-            while (wanted := change(self.read())) != self.roles:
+            while (wanted := self._drop_revoked(change(self.read()))) != self._stored:
                 etcd.run_transaction(
                     [etcd.make_revision_condition(ALLOWED, self.revision)],
                     [etcd.make_put(ALLOWED, json.dumps(wanted).encode())],

@@ -86,6 +86,7 @@ nodes:
   podLabels: {}
   extraEnv: [] # [{name: NAME, value: TEXT}]
 
+# Needs a client certificate or a login, because the allowlist is in etcd.
 etcd:
   endpoints: [] # [https://etcd-0.etcd:2379, ...]
   prefix: /pinfold # unique per release; each cell appends its name

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -16,7 +16,7 @@ from attrs import evolve
 from pinfold.backends.base import StoreForeign
 from pinfold.cli.common import CliContext
 from pinfold.core.errors import WorldError
-from pinfold.loops.roles import ADMIN, VERSION_COUNTER
+from pinfold.loops.roles import ADMIN, VERSION_COUNTER, make_version_counter
 from pinfold.processes.site import is_on_this_host
 from pinfold.settings import Settings, etcd
 from pinfold.settings.dedicated import describe_excluded_tenants
@@ -27,6 +27,7 @@ from pinfold.settings.keys import (
     load_client_key,
     read_allowlist_to_edit,
     read_key,
+    read_revoked_keys,
 )
 from pinfold.settings.site import CELLS_NAME
 from pinfold.settings.site_identity import check_etcd_site
@@ -84,10 +85,13 @@ def publish_new_keys(cli: CliContext, files: Iterable[Path]) -> None:
         raise WorldError(f"{error}. The key files exist: use {', '.join(commands)}") from None
 
 
-def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
+def update_allowlists(
+    cli: CliContext, change: Callable[[Roles], Roles], revoked: Mapping[str, str] = {}
+) -> None:
     """Apply the idempotent `change` to the allowlist file, and to each allowlist in etcd.
 
-    Return the location for use in messages. Raises WorldError if a cell may lack the change.
+    Each list also records the keys in `revoked`, whose removal `revocation.py` confirms. Raises
+    WorldError if a cell may lack the change.
     """
     cli = select_whole_site(cli)
     keys = cli.config.settings.keys
@@ -96,15 +100,14 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
     roles: Roles | None = None
     failures = _check_site_owns_stores(targets) if is_site else {}
     if (keys.list or keys.file) and os.access(allowlist_path(keys), os.W_OK):
-        roles = _update_file(allowlist_path(keys), change)
+        roles = _update_file(allowlist_path(keys), change, revoked)
     in_etcd = False
     for cell, settings in targets.items():
         if (cell or settings.site.cell) in failures:
             continue
         try:
-            if (
-                stored := update_etcd_allowlist(settings, change, roles if is_site else None)
-            ) is not None:
+            seed = roles if is_site else None
+            if (stored := update_etcd_allowlist(settings, change, seed, revoked)) is not None:
                 in_etcd = True
                 if len(targets) <= 1:
                     roles = stored
@@ -115,8 +118,8 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
                 raise
             failures[cell or settings.site.cell] = str(error)
     if roles is None and not (in_etcd or failures):
-        roles = _update_file(allowlist_path(keys), change)
-    if len(targets) <= 1 and roles is not None and (is_site or not cli.cell):
+        roles = _update_file(allowlist_path(keys), change, revoked)
+    if len(targets) <= 1 and roles is not None and (is_site or not cli.cell) and not revoked:
         cells = cli.list_cells()
         if len(cells) > 1:
             for cell, addresses in cells.items():
@@ -125,7 +128,6 @@ def update_allowlists(cli: CliContext, change: Callable[[Roles], Roles]) -> str:
     if failures:
         problems = "; ".join(f"cell {cell}: {problem}" for cell, problem in failures.items())
         raise WorldError(f"the change has not reached every cell, so repeat it ({problems})")
-    return "in etcd" if in_etcd else str(allowlist_path(keys))
 
 
 def _check_site_owns_stores(targets: dict[str, Settings]) -> dict[str, str]:
@@ -142,9 +144,10 @@ def _check_site_owns_stores(targets: dict[str, Settings]) -> dict[str, str]:
     return failures
 
 
-def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
-    if change(roles := read_allowlist_to_edit(file)) != roles:
-        with edit_allowlist(file) as roles:
+def _update_file(file: Path, change: Callable[[Roles], Roles], revoked: Mapping[str, str]) -> Roles:
+    roles = read_allowlist_to_edit(file)
+    if change(roles) != roles or revoked.keys() - read_revoked_keys(file).keys():
+        with edit_allowlist(file, revoked) as roles:
             changed = change(roles)
             roles.clear()
             roles.update(changed)
@@ -152,7 +155,10 @@ def _update_file(file: Path, change: Callable[[Roles], Roles]) -> Roles:
 
 
 def update_etcd_allowlist(
-    settings: Settings, change: Callable[[Roles], Roles], seed: Roles | None
+    settings: Settings,
+    change: Callable[[Roles], Roles],
+    seed: Roles | None,
+    revoked: Mapping[str, str] = {},
 ) -> Roles | None:
     """Change the allowlist in etcd, and return it, or None if there is none.
 
@@ -164,6 +170,7 @@ def update_etcd_allowlist(
     with closing(etcd.connect_etcd(settings)) as client:
         check_etcd_site(settings, client, claim=bool(seed))
         shared = SharedAllowlist(client)
+        shared.revoke(revoked)
         shared.update(lambda roles: change(roles) if shared.revision else seed or roles)
         return shared.roles if shared.revision else None
 
@@ -185,7 +192,7 @@ def _find_other_allowlist(settings: Settings, addresses: tuple[str, ...], roles:
             key = load_client_key(admin if admin.exists() else settings.keys.file)
             report = probe.fetch_status(",".join(addresses), CONFIRM_MS, key)
             reported = dict(report.counters).get(VERSION_COUNTER, 0)
-            if reported == int(hash_roles(roles)[:12], 16):
+            if reported == make_version_counter(hash_roles(roles)):
                 return ""
         time.sleep(0.1)
     if reported is None:

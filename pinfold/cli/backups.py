@@ -27,6 +27,7 @@ from pinfold.backends.base import (
     StoreVersion,
 )
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
+from pinfold.cli.key_backups import read_cell_key_history, restore_key_history
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -34,6 +35,7 @@ from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
+from pinfold.settings.key_history import extend_key_history
 from pinfold.settings.plugins import STORE_FOLDER, lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_etcd_site, check_folder_site
 from pinfold.settings.sources import ConfigError
@@ -104,6 +106,8 @@ def run_backup_command(cli: CliContext, target: Path) -> None:
             store.backup(target)
     with open_lmdb_store(settings, target) as copy:
         groups = len(copy.load()["groups"])
+    if (revoked := read_cell_key_history(settings)) is not None:
+        extend_key_history(target, revoked)
     cli.print_result(
         {"backup": str(target), "groups": groups},
         lambda: [f"backed up the records of {groups} groups to {target}"],
@@ -199,6 +203,7 @@ def run_restore_command(
         store.fence(state.meta.term)
         if store.commit(writes) is not Outcome.DONE:
             raise store.failure or StoreError(f"cannot write to {staged}")
+        restore_key_history(settings, source, remote)
         if remote:
             _upload_to_etcd(remote, store)
         elif is_custom:
@@ -268,6 +273,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
                 )
         with _stage_new_store(settings, data) as staged:
             _back_up_before_replacing(settings, remote)
+            restore_key_history(settings, None, remote)
             with open_lmdb_store(settings, staged) as copy:
                 _upload_to_etcd(remote, copy)
             # Replace the local store with its backup. A directory refuses to start on a backup, so
@@ -284,6 +290,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
             store.fence(store.term + 1)  # fence out a stalled leader that may still wake up
             _download_from_etcd(settings, remote, staged)
             open_lmdb_store(settings, staged, copied=True).close()
+            restore_key_history(settings, None, None)
             _install_store(staged, data)
             store.mark_store_as_outdated_copy()
     location = remote.name if to == "etcd" else str(data)

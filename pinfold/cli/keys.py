@@ -1,6 +1,6 @@
 """`pinfold keys`: commands that manage access keys and the allowlist.
 
-They work on files (and on etcd, if configured), so they need no running cluster.
+They work on files (and on etcd, if configured), so only a revocation needs a running cluster.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from pinfold.cli.common import (
     pass_cli,
     setting_option,
 )
+from pinfold.cli.revocation import confirm_revocation, read_key_lists, revoke_keys
 from pinfold.core.errors import Refusal, RefusalError, RefusalReason
 from pinfold.loops.roles import parse_role
 from pinfold.settings import etcd
@@ -155,6 +156,8 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
             )
     except ValueError as error:
         raise KeyFileError(str(error)) from None
+    if any(public in each.revoked for each in read_key_lists(cli).values()):
+        raise KeyFileError(f"{public} is revoked for good: create another key")
     keys = cli.config.settings.keys
     folder = allowlist_path(keys).parent if keys.list or keys.file else None
     warn_about_excluded_tenants(cli, folder, [role])
@@ -170,23 +173,20 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
 def run_keys_remove_command(cli: CliContext, who: str) -> None:
     """Revoke a key, or all keys of a role.
 
-    Their connections are closed within a second. In a site, a previous key of the directories is
-    removed from the cell list.
+    A revoked key can never be used again. Fails unless the directories confirm the revocation, and
+    if a node must restart to end the key's access to its memory; it is safe to repeat. In a site, a
+    previous key of the directories is removed from the cell list.
     """
-    if _remove_from_cell_list(cli, who.strip()):
-        _print_roles(cli, {who.strip(): DIRECTORY})
+    who = who.strip()
+    if _remove_from_cell_list(cli, who):
+        _print_roles(cli, {who: DIRECTORY})
         return
-    revoked: dict[str, str] = {}
-
-    def drop_matching_keys(roles: dict[str, str]) -> dict[str, str]:
-        revoked.update({key: role for key, role in roles.items() if who.strip() in (key, role)})
-        return {key: role for key, role in roles.items() if key not in revoked}
-
-    location = update_allowlists(cli, drop_matching_keys)
+    revoked = revoke_keys(cli, who)
     if not revoked:
         reason = cast(RefusalReason, "UnknownKey")  # no call of a client has this reason
-        raise RefusalError(Refusal(reason, f"{who} is not on the allowlist {location}"))
+        raise RefusalError(Refusal(reason, f"{who} is not on the allowlist"))
     _print_roles(cli, revoked)
+    confirm_revocation(cli, who, revoked)
 
 
 @keys_command_group.command("list")

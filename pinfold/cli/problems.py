@@ -16,6 +16,7 @@ from pinfold.core.reports import Part
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.ignored_files import list_ignored_files
 from pinfold.loops.node_problems import list_node_problems
+from pinfold.loops.open_access import list_access_warnings
 from pinfold.metrics.definitions import DIRECTORY, NODE, ProcessCounters
 from pinfold.metrics.summary import ClusterSummary
 from pinfold.settings.units import format_rounded_size
@@ -179,6 +180,8 @@ def iter_cluster_problems(report: StatusReport) -> Iterator[Problem]:
             yield Problem(_Urgency.LINK, subject, f"broken link: {link}", kind="link")
         for warning in list_ignored_files(counters):
             yield Problem(_Urgency.SYMPTOM, subject, f"warning: {warning}")
+        for warning in list_access_warnings(counters):
+            yield Problem(_Urgency.NOTICE, subject, warning)
     for purge in report.purges:
         wait = describe_purge_wait(purge)
         yield Problem(_Urgency.CONSEQUENCE, "", _describe_purge(purge), kind=wait)
@@ -205,6 +208,8 @@ def iter_node_problems(line: NodeLine, counters: Iterable[str] | None) -> Iterat
         yield Problem(_Urgency.SYMPTOM, node, symptom.detail, kind, is_failure=True)
     for text in list_node_problems(counters or ()):
         yield Problem(_Urgency.SYMPTOM, node, text, is_failure=True)
+    for warning in list_access_warnings(set(counters or ())):
+        yield Problem(_Urgency.NOTICE, node, warning)
     for fill in line.tiers:
         if fill.short:
             size = format_rounded_size(fill.short * SLOT_BYTES)

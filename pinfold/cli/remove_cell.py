@@ -16,11 +16,12 @@ from pinfold.backends.metadata.lmdb_folder import CELL_NAME
 from pinfold.backends.tiers.fence import FENCE_PREFIX
 from pinfold.backends.tiers.files import MARK_NAME, Files
 from pinfold.backends.tiers.filetier import parse_file_name
-from pinfold.cli.allowlists import select_whole_site, update_allowlists, update_etcd_allowlist
+from pinfold.cli.allowlists import select_whole_site, update_etcd_allowlist
 from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import CliContext, pass_cli, setting_option
 from pinfold.cli.moves import wait_for_purge
+from pinfold.cli.revocation import confirm_revocation, revoke_keys
 from pinfold.cli.site import collect_site_settings
 from pinfold.core import answers, commands
 from pinfold.core.ids import GroupId
@@ -192,8 +193,9 @@ def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
     members = map_nodes_to_cells(values["site.nodes"])
     if not (revoked := {f"node:{node}" for node in members if members[node] == cell}):
         return
-    update_allowlists(cli, lambda roles: {k: r for k, r in roles.items() if r not in revoked})
-    for role in revoked:
+    for role in sorted(revoked):
+        if keys := revoke_keys(cli, role):
+            confirm_revocation(cli, role, keys)
         key_file_path(folder, role).unlink(missing_ok=True)
     values["site.nodes"] = [
         f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell

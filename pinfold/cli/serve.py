@@ -21,16 +21,18 @@ from pinfold.cli.common import (
     setting_option,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.processes.serving import ProcessHost, is_reachable_from_other_hosts, run_server
+from pinfold.processes.serving import ProcessHost, run_server
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
 from pinfold.processes.wildcards import widen_wildcards
 from pinfold.settings import Settings
+from pinfold.settings.addresses import is_reachable_from_other_hosts
 from pinfold.settings.cells import Cells
 from pinfold.settings.keys import key_file_path
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config, ConfigError
 from pinfold.system.clock import monotonic
+from pinfold.transport.keys import DIRECTORY
 
 if TYPE_CHECKING:
     from pinfold.processes.cells import LocalCells
@@ -188,7 +190,10 @@ def run_node_command(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     help="Keep the metadata in etcd. `local` starts the etcd on PATH.",
 )
 @click.option(
-    "--keys", is_flag=True, help="Enable authentication and create an access key for each process."
+    "--keys",
+    is_flag=True,
+    help="Enable authentication and create an access key for each process. A data folder keeps "
+    "its keys.",
 )
 @click.option("--parent-fd", default=-1, hidden=True)
 @pass_cli
@@ -206,6 +211,7 @@ def run_up_command(
     Starts a directory, nodes and a shared store, and runs until Ctrl-C. Processes that exit are
     restarted. Prints the address, and the arguments for `vllm serve`.
     """
+    from pinfold.processes.access import check_listen_address
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
@@ -229,8 +235,12 @@ def run_up_command(
         nodes=nodes,
         data=data,
         endpoint=config.settings.directory.bind if has_explicit_bind else "",
-        keys=keys,
+        keys=keys or _keeps_keys(data, config.settings),
     )
+    if not options.keys:
+        # The servers of a local cluster do not inherit `keys.file`.
+        without_key = evolve(config.settings, keys=evolve(config.settings.keys, file=""))
+        check_listen_address(without_key, options.endpoint)
     if data and (data / ("c1/directory" if cells else "directory")).exists():
         options = evolve(options, start_ms=REOPEN_MS)
     if is_reachable_from_other_hosts(options.endpoint):
@@ -277,6 +287,12 @@ def run_up_command(
         if code == 0:
             log.info("stopping", reason=host.stop_reason)
         return code
+
+
+def _keeps_keys(data: Path | None, settings: Settings) -> bool:
+    """Return whether `up` uses access keys because its data folder has them."""
+    has_keys = data is not None and key_file_path(data / "keys", DIRECTORY).exists()
+    return has_keys and not settings.keys.allow_unauthenticated
 
 
 def _describe_cluster(

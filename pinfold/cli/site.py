@@ -110,6 +110,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     if config.settings.etcd.endpoints:
         flags = {**cli.flags, "site.cell": next(iter(cells))}
         etcd.check_etcd_settings(load(flags, {}, cli.file if is_new else file).settings)
+        etcd.check_etcd_may_hold_allowlist(config.settings)
     elif any(len(set(map(strip_public_key, each))) > 1 for each in cells.values()):
         raise ConfigError("a cell with standbys needs etcd: pass --etcd URL,...")
     if previous and cells.keys() - previous:

@@ -61,7 +61,7 @@ from pinfold.metrics.latency import (
     find_slowest_stage,
 )
 from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
-from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost
+from pinfold.processes.serving import ProcessHost
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.etcd import ETCD_DENIALS
 from pinfold.settings.keys import load_client_key
@@ -355,7 +355,6 @@ def _format_status(
         )
     counters = dict(report.counters)
     lines += [] if hasattr(report, "cells") else _format_failover_status(counters)
-    lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []
     width = max([12, *(len(line.node) for line in report.nodes)])
     for line in sort_unhealthy_first(report.nodes, unhealthy):
         usage = _format_node_usage(line, gauges.get(f"{NODE}/{line.node}", {}))

@@ -1,6 +1,6 @@
 """Authorization: the messages that each role may send. Without access keys, all are allowed.
 
-    directory        orders and notices to nodes, which recognize it by its address
+    directory        orders and notices to nodes, which recognize it by its address; status queries
     node:NAME        reports in its own name, a drain of itself, and reads at other nodes
     node:*           the same as any node, for nodes that share a key
     client:TENANT    all client operations, on the groups of its tenant
@@ -16,7 +16,7 @@ responds accordingly. A node learns a copy's tenant from the order that created 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from pinfold.core import commands, events, reports, requests
@@ -24,7 +24,7 @@ from pinfold.core.command_table import Sender, get_command_entry
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName
-from pinfold.transport.keys import Allowlist
+from pinfold.transport.keys import DIRECTORY, Allowlist
 
 ADMIN: Final = "admin"
 NODE: Final = "node"
@@ -42,6 +42,12 @@ COPY_REQUESTS: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, 
 """Client requests to a node that refer to one copy."""
 
 VERSION_COUNTER: Final = "keys.version"
+ALLOWED_PREFIX: Final = "keys.allowed."
+REVOKED_PREFIX: Final = "keys.revoked."
+MAPPED_PREFIX: Final = "keys.mapped."
+"""Each starts a counter whose name ends in a public key. A revocation is confirmed with them."""
+MATCHES_COUNTER: Final = "keys.matches"
+"""How many keys match `Status.key_or_role`. A directory of release 0.11 omits it."""
 FORBIDDEN: Final = Refusal("Forbidden", check="role")
 UNKNOWN_COPY: Final = Refusal("StaleCopy", check="copy_known")
 """A node's refusal for an unknown copy, also used to hide other tenants' copies."""
@@ -59,6 +65,14 @@ def parse_role(role: str) -> str:
     return role
 
 
+def select_keys(roles: Mapping[str, str], key_or_role: str) -> dict[str, str]:
+    return {key: role for key, role in roles.items() if key_or_role in (key, role)}
+
+
+def make_version_counter(version: str) -> int:
+    return int(version[:12] or "0", 16)
+
+
 def _is_drain_message(message: Any, node: NodeName) -> bool:
     """Return whether a node's key may send a message: one that `pinfold drain` sends for it."""
     request = message.body if isinstance(message, commands.Command) else message
@@ -74,15 +88,35 @@ def _is_drain_message(message: Any, node: NodeName) -> bool:
 class Roles:
     """Authorizes messages by the role of the sender's access key.
 
-    A loop without a `Roles` object runs without authentication.
+    A loop without a `Roles` object runs without authentication. At a directory, `get_revoked`
+    returns the roles of the keys whose revocation is durable. At a node, `get_keys_with_memory`
+    returns the keys whose access only a restart ends.
     """
 
-    def __init__(self, allowlist: Allowlist) -> None:
+    def __init__(
+        self,
+        allowlist: Allowlist,
+        get_revoked: Callable[[], Mapping[str, str]] = dict,
+        get_keys_with_memory: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
         self._allowlist = allowlist
+        self._get_revoked = get_revoked
+        self._get_keys_with_memory = get_keys_with_memory
 
     def collect_counters(self) -> dict[str, int]:
         """Return the start of the allowlist's hash, from which key commands see their effect."""
-        return {VERSION_COUNTER: int(self._allowlist.version[:12] or "0", 16)}
+        counters = {MAPPED_PREFIX + key: 1 for key in self._get_keys_with_memory()}
+        return counters | {VERSION_COUNTER: make_version_counter(self._allowlist.version)}
+
+    def describe_keys(self, key_or_role: str) -> dict[str, int]:
+        """Return a counter for each allowed or revoked key that is this key or has this role."""
+        lists = {ALLOWED_PREFIX: self._allowlist.roles, REVOKED_PREFIX: self._get_revoked()}
+        counters = {
+            prefix + key: 1
+            for prefix, roles in lists.items()
+            for key in select_keys(roles, key_or_role)
+        }
+        return counters | {MATCHES_COUNTER: len(counters)}
 
     def _get_peer_role_kind_and_name(self, source: str) -> tuple[str, str]:
         kind, _, name = self._allowlist.role_of(source).partition(":")
@@ -99,6 +133,8 @@ class Roles:
         if kind in CLIENT_SENDERS and not isinstance(message, commands.Command):
             if CLIENT_SENDERS[kind] not in get_command_entry(message).senders:
                 return None
+        if kind == DIRECTORY:
+            return message if isinstance(message, commands.Status) else None
         if kind == CLIENT:
             return events.ForTenant(name, message)
         return (
@@ -117,6 +153,8 @@ class Roles:
         """
         kind, name = self._get_peer_role_kind_and_name(source)
         if kind == ADMIN or (kind == NODE and isinstance(message, requests.Read)):
+            return message
+        if kind == DIRECTORY and isinstance(message, requests.NodeStat):
             return message
         if kind != CLIENT:
             return FORBIDDEN
@@ -143,8 +181,8 @@ class Roles:
     def get_visible_session_name_prefix(self, source: str) -> str:
         """Return the prefix of the session names that a peer may see, or "" for all sessions."""
         kind, name = self._get_peer_role_kind_and_name(source)
-        return "" if kind == ADMIN else f"{name}/"
+        return "" if kind in (ADMIN, DIRECTORY) else f"{name}/"
 
-    def is_admin(self, source: str) -> bool:
+    def can_see_all(self, source: str) -> bool:
         """Return whether a peer may see other clients' activity, instead of only totals."""
-        return self._get_peer_role_kind_and_name(source)[0] == ADMIN
+        return self._get_peer_role_kind_and_name(source)[0] in (ADMIN, DIRECTORY)

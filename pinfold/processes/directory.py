@@ -7,7 +7,7 @@ Exit codes:
 
 - 0: stopped on request.
 - 1: the metadata store or the address is unusable.
-- 2: the metadata store belongs to another owner.
+- 2: the metadata store belongs to another owner, or the directory needs an access key.
 - 3: commits kept failing.
 - 5: a later term owns the store, or the store was rolled back (StoreRegressed).
 """
@@ -31,15 +31,11 @@ from pinfold.loops.ignored_files import make_file_counters
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
 from pinfold.metrics.traces import make_tracer
-from pinfold.processes.serving import (
-    NO_AUTH_WARNING,
-    ProcessHost,
-    announce_ready,
-    is_reachable_from_other_hosts,
-    open_metrics_endpoint,
-)
+from pinfold.processes import access
+from pinfold.processes.serving import ProcessHost, announce_ready, open_metrics_endpoint
 from pinfold.settings import Settings, make_transport_limits
 from pinfold.settings.files import replace_text
+from pinfold.settings.key_history import KeyHistory
 from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.plugins import lock_custom_store, open_custom_store
 from pinfold.settings.site_identity import check_folder_site
@@ -82,7 +78,8 @@ class DirectoryProcess:
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code.
 
-        A store failure is logged as one line, without a traceback. Raises CannotBind.
+        A store failure is logged as one line, without a traceback. Raises CannotBind or
+        ConfigError.
         """
         is_custom = self.settings.directory.has_custom_store
         try:
@@ -95,8 +92,11 @@ class DirectoryProcess:
     def _serve(self) -> int:
         directory_settings = self.settings.directory
         self._load_keys()
+        access.check_listen_address(self.settings, directory_settings.bind)
+        access.check_directory_folder(self.settings)
         store = self._open_store()
         try:
+            roles = self._start_allowlist()
             wire = self._make_wire(store.identity.store_id)
         except BaseException:
             store.close()
@@ -129,16 +129,14 @@ class DirectoryProcess:
                     compute_lowest_usable_revision,
                     self._fetch_limits,
                 ),
-                roles=None if self._allowlist is None else Roles(self._allowlist),
+                roles=roles,
             )
             loop.stats.tracer = make_tracer()
             loop.store = store
             if self._allowlist_file is not None:
                 watch = self._allowlist_file.watch
                 loop.extra_counters = lambda: make_file_counters([watch.problem])
-            if self._allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
-                self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
-                loop.stats.count_event("without_keys")
+            access.report_open_access(self.settings, self.log, loop.stats)
             try:
                 with open_metrics_endpoint(
                     directory_settings.metrics,
@@ -148,6 +146,9 @@ class DirectoryProcess:
                     self.settings.site.cell,
                 ) as metrics_server:
                     loop.start(store, even_if_full=True)
+                    access.check_directory_records(
+                        self.settings, loop.machine.state, directory_settings.data
+                    )
                     self._announce_ready(
                         wire, loop, "" if metrics_server is None else metrics_server.url
                     )
@@ -216,9 +217,19 @@ class DirectoryProcess:
         self._key = load_server_key(self.settings.keys, DIRECTORY)
         if self._key is not None:
             self._allowlist_file = AllowlistFile(allowlist_path(self.settings.keys), self.log)
-            self._allowlist = Allowlist(self._allowlist_file)
-            if not self._allowlist.version:  # the file is missing or empty
-                self._allowlist.replace_roles({})
+
+    def _start_allowlist(self) -> Roles | None:
+        """Apply the allowlist. This writes to the metadata folder, so it must be known as ours."""
+        file = self._allowlist_file
+        if self._key is None or file is None:
+            return None
+        history = KeyHistory(self.settings.directory.data)
+        self._allowlist = Allowlist(
+            lambda: history.read_allowlist_update(file), own_key=self._key.public
+        )
+        if not self._allowlist.version:  # the file is missing or empty
+            self._allowlist.replace_roles({})
+        return Roles(self._allowlist, lambda: history.recorded)
 
     def _make_zmq_transport(self, store_id: str) -> ServerWire:
         directory_settings = self.settings.directory
@@ -230,6 +241,7 @@ class DirectoryProcess:
             key=self._key,
             allowlist=self._allowlist,
             plain=plain,
+            own_user_only=access.is_for_own_user(self.settings),
             limits=make_transport_limits(directory_settings),
         )
         wire.dials_aliases = False

@@ -6,9 +6,9 @@ from os.path import expanduser
 from pathlib import Path
 
 from pinfold.loops.logs import Log
-from pinfold.processes.serving import is_reachable_from_other_hosts
 from pinfold.processes.site import is_on_another_host
 from pinfold.settings import Settings
+from pinfold.settings.addresses import is_reachable_from_other_hosts
 from pinfold.settings.site import SOCKETS_NAME
 from pinfold.settings.sources import ConfigError
 from pinfold.transport.base import CannotBind

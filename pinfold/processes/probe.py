@@ -7,6 +7,7 @@ import random
 import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -84,10 +85,11 @@ def _query_with_retries(
 
 
 def fetch_status(
-    endpoint: str, timeout_ms: int, key: KeyPair | None = None
+    endpoint: str, timeout_ms: int, key: KeyPair | None = None, key_or_role: str = ""
 ) -> answers.StatusReport:
     """Return a directory's status report on itself and its nodes. Raises NoAnswer."""
-    response: Any = query_directory(endpoint, commands.Status, timeout_ms, key)
+    make_query = partial(commands.Status, key_or_role=key_or_role)
+    response: Any = query_directory(endpoint, make_query, timeout_ms, key)
     if not isinstance(response.answer, answers.StatusReport):
         raise NoAnswer(f"{endpoint} refused the status query: {response.answer}")
     return response.answer

@@ -203,19 +203,6 @@ def open_metrics_endpoint(
     )
 
 
-NO_AUTH_WARNING: Final = (
-    "authentication is off: anyone who can reach this address can read, delete and forge data"
-)
-"""The warning of a process that listens beyond loopback without authentication."""
-
-
-def is_reachable_from_other_hosts(bind_address: str) -> bool:
-    host = bind_address.removeprefix("tcp://").rpartition(":")[0]
-    return bind_address.startswith("tcp://") and not (
-        host.startswith("127.") or host in ("localhost", "[::1]")
-    )
-
-
 def notify_systemd(message: str) -> None:
     """Send a notification to systemd, if it runs this process with `Type=notify`."""
     address = os.environ.get("NOTIFY_SOCKET", "")

@@ -9,8 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pinfold.loops.roles import ANY_NODE
-from pinfold.processes.serving import is_reachable_from_other_hosts
-from pinfold.settings.addresses import PORT_MAX
+from pinfold.settings.addresses import PORT_MAX, is_reachable_from_other_hosts
 from pinfold.settings.cells import Cells
 from pinfold.settings.keys import key_file_path
 from pinfold.settings.site import map_nodes_to_cells

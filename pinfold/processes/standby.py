@@ -39,20 +39,21 @@ from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.ignored_files import PROBLEM_CHARS_MAX, make_file_counters
 from pinfold.loops.logs import Log
+from pinfold.loops.open_access import ANONYMOUS_ETCD, WARNINGS
 from pinfold.loops.roles import Roles
 from pinfold.loops.stats import describe_readiness
 from pinfold.metrics.traces import make_tracer
+from pinfold.processes import access
 from pinfold.processes.serving import (
-    NO_AUTH_WARNING,
     ProcessHost,
     announce_ready,
     extend_start_timeout,
-    is_reachable_from_other_hosts,
     open_metrics_endpoint,
 )
 from pinfold.processes.standby_links import NodeProber, StandbyWire
 from pinfold.processes.yielding import Claims, ReachComparison, Tenure
 from pinfold.settings import Settings, etcd, make_transport_limits
+from pinfold.settings.key_history import KeyHistory
 from pinfold.settings.keys import (
     AllowlistFile,
     allowlist_path,
@@ -96,6 +97,10 @@ class ElectedDirectory:
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
         self._key = load_server_key(settings.keys, DIRECTORY)
+        access.check_listen_address(settings, settings.directory.bind)
+        access.check_directory_folder(settings)
+        if self._key is not None:
+            etcd.check_etcd_may_hold_allowlist(settings)
         # Bind the address once as a test, so that an unusable address fails now and not during a
         # failover.
         with self._open_server_transport(ServerWire, "", None) as wire:
@@ -108,6 +113,8 @@ class ElectedDirectory:
         self._allowlist_file = (
             None if self._key is None else AllowlistFile(allowlist_path(settings.keys), log)
         )
+        self._key_history = KeyHistory(settings.directory.data)
+        """Keeps the revoked keys if etcd is lost, or restored from a snapshot."""
         self._unmerged_roles: dict[str, str] | None = None
         self._logged_roles: dict[str, str] = {}
         self._has_keys = self._key is None
@@ -236,7 +243,9 @@ class ElectedDirectory:
         return self._etcd_failure or ("" if self._is_warm and is_listed else "loading the records")
 
     def _make_allowlist(self) -> Allowlist | None:
-        return None if self._key is None else Allowlist(lambda: self._allowlist.roles)
+        if self._key is None:
+            return None
+        return Allowlist(lambda: self._allowlist.roles, own_key=self._key.public)
 
     def _serve_as_leader(self, store: EtcdStore) -> int | None:
         """Serve as leader until superseded.
@@ -247,6 +256,7 @@ class ElectedDirectory:
         directory_settings = self.settings.directory
         cluster = directory_settings.cluster or store.identity.store_id
         allowlist = self._make_allowlist()
+        shared = self._allowlist
         with (
             store,
             self._open_server_transport(ServerWire, store.identity.store_id, allowlist) as wire,
@@ -260,7 +270,7 @@ class ElectedDirectory:
                 lambda: store,
                 self.log,
                 limits=evolve(settings.build_directory_loop_limits(), restarts_max=0),
-                roles=None if allowlist is None else Roles(allowlist),
+                roles=None if allowlist is None else Roles(allowlist, lambda: shared.revoked),
                 identity=ShardIdentity(
                     directory_settings.shard,
                     directory_settings.shards,
@@ -272,13 +282,15 @@ class ElectedDirectory:
             loop.has_older_standby = lambda: self._election.has_older_standby
             loop.stats.tracer = make_tracer()
             loop.extra_counters = self._collect_etcd_stats
-            if allowlist is None and is_reachable_from_other_hosts(directory_settings.bind):
-                self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
-                loop.stats.count_event("without_keys")
+            access.report_open_access(settings, self.log, loop.stats)
+            if self._key is not None and etcd.lacks_etcd_credentials(settings):
+                self.log.warning(WARNINGS[ANONYMOUS_ETCD])
+                loop.stats.count_event(ANONYMOUS_ETCD)
             try:
                 if allowlist is not None:
                     allowlist.replace_roles(self._allowlist.read())
                 loop.start(store, even_if_full=True)
+                access.check_directory_records(settings, loop.machine.state, self._etcd.name)
                 self._loop = loop
                 code = self._run_leader_loop(loop, wire)
                 with suppress(StoreError):  # the successor may have started a moment ago
@@ -349,6 +361,7 @@ class ElectedDirectory:
             key=self._key,
             allowlist=allowlist,
             plain=plain,
+            own_user_only=access.is_for_own_user(self.settings),
             limits=make_transport_limits(directory_settings),
         )
 
@@ -407,6 +420,8 @@ class ElectedDirectory:
         started_s = seconds_since_host_boot()
         data = self.settings.directory.data
         try:
+            if self._key is None and self._store is None:
+                self._check_store_has_no_keys()
             self._store = self._store or etcd.open_etcd_store(
                 self.settings,
                 self._etcd,
@@ -429,13 +444,20 @@ class ElectedDirectory:
         self._is_warm = self._has_keys and started_s >= self._eligible_s
         self._synced_s = started_s
 
+    def _check_store_has_no_keys(self) -> None:
+        self._allowlist.read()
+        if self._allowlist.revision or self._allowlist.revoked:
+            access.check_may_serve_protected_data(self.settings, self._etcd.name)
+
     def _sync_allowlist(self) -> None:
         """Refresh the allowlist from etcd, and merge in any changes to the local file."""
         # Until the store has been opened, the allowlist may be another site's or cell's.
         if self._allowlist_file is not None and (self._has_keys or self._store is not None):
-            self._allowlist.read()
             if (edited := self._allowlist_file()) is not None:
                 self._unmerged_roles = edited
+            self._key_history.add(self._allowlist_file.revoked)
+            self._allowlist.revoke(self._key_history.revoked)
+            self._key_history.add(self._allowlist.revoked)
             if self._unmerged_roles is not None:
                 self._allowlist.merge_file(self._election.name, self._unmerged_roles)
             self._unmerged_roles = None

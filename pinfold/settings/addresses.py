@@ -20,9 +20,15 @@ ADDRESS_SETTINGS: Final = frozenset(
 )
 CELL_PREFIX: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
 """The `NAME=` prefix of an entry in a cell list."""
+_LOOPBACK_HOST: Final = re.compile(r"127\.[\d.]+|localhost|\[::1\]")
 _ADDRESS: Final = re.compile(
     r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?"
 )
+
+
+def is_reachable_from_other_hosts(address: str) -> bool:
+    host = address.removeprefix("tcp://").rpartition(":")[0]
+    return address.startswith("tcp://") and not _LOOPBACK_HOST.fullmatch(host)
 
 
 def describe_address_format(path: str) -> str:

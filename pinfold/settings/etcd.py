@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.settings.addresses import is_reachable_from_other_hosts
 from pinfold.settings.schema import Settings
 from pinfold.settings.site_identity import check_etcd_site
 from pinfold.settings.sources import ConfigError
@@ -51,6 +52,27 @@ def check_etcd_settings(settings: Settings) -> None:
         raise ConfigError(
             f"directory.store = {settings.directory.store} cannot be combined with etcd: a standby "
             "needs the records"
+        )
+
+
+def is_etcd_remote(settings: Settings) -> bool:
+    """Return whether some member of etcd has an address other than loopback."""
+    addresses = [f"tcp://{url.rpartition('://')[2].lower()}" for url in settings.etcd.endpoints]
+    return any(map(is_reachable_from_other_hosts, addresses))
+
+
+def lacks_etcd_credentials(settings: Settings) -> bool:
+    """Return whether etcd is remote, and gets no login or client certificate."""
+    return is_etcd_remote(settings) and not (settings.etcd.user or settings.etcd.cert_file)
+
+
+def check_etcd_may_hold_allowlist(settings: Settings) -> None:
+    """Raise ConfigError if using this etcd would mean that it is open to the network."""
+    if lacks_etcd_credentials(settings) and not settings.etcd.allow_anonymous:
+        raise ConfigError(
+            f"etcd at {','.join(settings.etcd.endpoints)} is used without a login, so any host "
+            "that reaches it could add an admin key: set etcd.user and etcd.password_file, or "
+            "etcd.cert_file and etcd.key_file, or pass --set etcd.allow_anonymous=true"
         )
 
 

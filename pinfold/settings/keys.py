@@ -2,7 +2,8 @@
 
 - `FOLDER/directory.key`, `node-n1.key`, `client-team-a.key`, `admin.key`: a role, a public key and
   a secret key. Only the file's owner should be able to read it.
-- `FOLDER/allowed`: the allowlist, with one `KEY ROLE` entry per line.
+- `FOLDER/allowed`: the allowlist, with one `KEY ROLE` entry per line. A comment of the form
+  `# revoked KEY ROLE` revokes a key for good (`key_history.py`).
 
 The allowlist is kept outside the metadata store for two reasons: the first key must be added before
 any admin can connect, and restoring a backup must not reinstate revoked keys. The directory reloads
@@ -12,6 +13,7 @@ the file whenever it changes (`pinfold/system/watching.py`).
 from __future__ import annotations
 
 import os
+import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -38,6 +40,8 @@ ALLOWLIST_NAME: Final = "allowed"
 KEYS_MAX: Final = 10_000
 """The maximum size of an allowlist, which nodes receive in a single message."""
 ALLOWLIST_BYTES_MAX: Final = 8 * 2**20
+_REVOKED_LINE: Final = re.compile(r"^[ \t]*# revoked ([\w-]{43}) (\S+)[ \t]*$", re.MULTILINE)
+"""A comment, so that release 0.11 reads the file too."""
 NO_KEYS: Final = "# One KEY ROLE per line."
 """The contents of an allowlist without keys. An empty file would look like a failed copy."""
 
@@ -181,6 +185,15 @@ def read_allowlist(file: Path) -> dict[str, str]:
         raise KeyFileError(f"{file}, {error}") from None
 
 
+def read_revoked_keys(file: Path) -> dict[str, str]:
+    """Return the role of each key that the file marks as revoked. Raises KeyFileError."""
+    return _parse_revoked_keys(_read_allowlist_text(file))
+
+
+def _parse_revoked_keys(text: str) -> dict[str, str]:
+    return dict(_REVOKED_LINE.findall(text))
+
+
 def _read_allowlist_text(file: Path) -> str:
     try:
         return read_text(file, ALLOWLIST_BYTES_MAX)
@@ -227,12 +240,13 @@ def _parse_allowlist(text: str) -> dict[str, str]:
         roles[key] = role
     if len(roles) > KEYS_MAX:
         raise ValueError(f"the list has {len(roles)} keys; the limit is {KEYS_MAX}")
-    return roles
+    revoked = _parse_revoked_keys(text)
+    return {key: role for key, role in roles.items() if key not in revoked}
 
 
 @contextmanager
-def edit_allowlist(file: Path) -> Iterator[dict[str, str]]:
-    """Yield the allowlist's roles for editing, then write back the changes.
+def edit_allowlist(file: Path, revoked: Mapping[str, str] = {}) -> Iterator[dict[str, str]]:
+    """Yield the allowlist's roles for editing, then write back the changes, and mark `revoked`.
 
     A lock serializes concurrent commands, so that none undoes another's revocation.
     """
@@ -243,12 +257,12 @@ def edit_allowlist(file: Path) -> Iterator[dict[str, str]]:
         fcntl.flock(folder, fcntl.LOCK_EX)
         roles = read_allowlist_to_edit(file)
         yield roles
-        write_allowlist(file, roles)
+        write_allowlist(file, roles, revoked)
     finally:
         os.close(folder)
 
 
-def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
+def write_allowlist(file: Path, roles: Mapping[str, str], revoked: Mapping[str, str] = {}) -> None:
     """Write the allowlist, keeping the existing comments and line order.
 
     Removing a key also removes the comment on its line. Raises KeyFileError.
@@ -267,6 +281,8 @@ def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
                     roles[fields[0]].join(entry.rsplit(fields[1], 1)) + separator + comment
                 )
     lines += [f"{key} {role}" for key, role in roles.items() if key not in previous]
+    marked = read_revoked_keys(file)
+    lines += [f"# revoked {key} {role}" for key, role in revoked.items() if key not in marked]
     if not any(map(str.strip, lines)):
         lines = [NO_KEYS]
     write_atomically(file, "".join(f"{line}\n" for line in lines))
@@ -296,6 +312,8 @@ class AllowlistFile:
     def __init__(self, file: Path, log: ChangeLog | None = None) -> None:
         self.file = file
         self.watch = WatchedFile(file, "allowlist", log)
+        self.revoked: dict[str, str] = {}
+        """The keys that any version so far has marked as revoked, with their roles."""
         self._text = ""
         self._roles: dict[str, str] = {}
         self._update: dict[str, str] | None = None
@@ -319,6 +337,7 @@ class AllowlistFile:
         roles = _parse_allowlist(text)
         check_last_line(text, self._text)
         change = describe_role_change(self._roles, roles)
+        self.revoked |= _parse_revoked_keys(text)
         self._text = text
         self._roles = roles
         self._update = roles

@@ -24,10 +24,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from pinfold.backends.base import StoreDenied, StoreForeign
+from pinfold.backends.base import StoreError, StoreForeign
 from pinfold.loops.roles import NODE
 from pinfold.settings.cells import parse_cell_endpoints
-from pinfold.settings.files import replace_text
+from pinfold.settings.key_history import add_site_entries, read_site_entries
 from pinfold.settings.keys import KeyFileError, allowlist_path, read_allowlist, read_key
 from pinfold.settings.schema import Settings
 from pinfold.transport.keys import DIRECTORY, public_key_of
@@ -103,19 +103,11 @@ def _infer_etcd_owner(etcd: EtcdClient) -> Identity:
 
 def check_folder_site(settings: Settings, *, claim: bool = False) -> None:
     """Like `check_etcd_site`, for the folder `directory.data`. Also raises StoreDenied."""
-    from pinfold.backends.metadata.lmdb_folder import SITE_NAME
-
     if not settings.site.folder:
         return
-    file = settings.directory.data / SITE_NAME
+    folder = settings.directory.data
     own = _read_own_identity(settings)
-    try:
-        owner = set(file.read_text("utf-8", "replace").split())
-    except (FileNotFoundError, NotADirectoryError):
-        owner = set()
-    except OSError as error:
-        raise StoreDenied(f"cannot tell which site owns the store: {error}") from error
-    _check_identity(str(file.parent), owner, own, "directory.data")
-    if claim and not own <= owner:
-        with suppress(OSError):  # a directory with a full disk still serves queries
-            replace_text(file, "\n".join(sorted(owner | own)) + "\n")
+    _check_identity(str(folder), read_site_entries(folder) or set(), own, "directory.data")
+    if claim:
+        with suppress(StoreError):  # a directory with a full disk still serves queries
+            add_site_entries(folder, own)

@@ -18,6 +18,13 @@
   {{- $_ := set $settings "etcd.user" (required "etcd.passwordSecret needs etcd.user" $etcd.user) }}
   {{- $_ := set $settings "etcd.password_file" "/etc/etcd-login/password" }}
 {{- end }}
+{{- $allowsAnonymous := eq (dig "etcd.allow_anonymous" false ($.Values.settings | default dict) | toString) "true" }}
+{{- $hasCredentials := or $etcd.user (and $etcd.tlsSecret $etcd.clientCertificate) }}
+{{- $isRemote := false }}
+{{- range $etcd.endpoints }}{{ $isRemote = or $isRemote (not (regexMatch `^(https?://)?(127\.[0-9.]+|localhost|\[::1\]):` .)) }}{{ end }}
+{{- if and $isRemote (not $hasCredentials) (not $allowsAnonymous) }}
+  {{- fail "any pod that reaches an etcd without a login could add an admin key: set etcd.user, or etcd.tlsSecret with a client certificate, or settings: {etcd.allow_anonymous: true}" }}
+{{- end }}
 {{- $secrets := dict "etcd-tls" $etcd.tlsSecret "etcd-login" $etcd.passwordSecret }}
 ---
 apiVersion: v1

@@ -11,13 +11,14 @@ from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
-from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, open_etcd_store
+from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, is_etcd_remote, open_etcd_store
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
 
 QUOTA_SHARE_MAX: Final = 0.8
+PROBE_KEY: Final = b"k/probe"
 
 
 @frozen
@@ -27,6 +28,7 @@ class ProbedMember:
     """The share of its quota that is used. None if etcd denies the status query."""
     version: str = ""
     errors: tuple[str, ...] = ()
+    accepts_anonymous_writes: bool = False
 
 
 @frozen
@@ -49,6 +51,8 @@ class ProbedEtcd:
     members: tuple[ProbedMember | ProbeFailure, ...]
     store: ProbedEtcdStore | None
     """None if no member responds."""
+    is_openness_refused: bool = False
+    """Whether an open etcd would give the network an admin key, without the operator's consent."""
 
 
 def probe_etcd(settings: Settings) -> ProbedEtcd:
@@ -61,11 +65,31 @@ def probe_etcd(settings: Settings) -> ProbedEtcd:
                 etcd = stack.enter_context(closing(connect_etcd(evolve(settings, etcd=only_this))))
                 etcd.retry_period_s = 0.5
                 etcd.read_prefix_snapshot(b"c/id")
-                members.append(_probe_member(etcd, settings.etcd.quota_bytes))
+                member = _probe_member(etcd, settings.etcd.quota_bytes)
+                is_open = _accepts_anonymous_writes(evolve(settings, etcd=only_this))
+                members.append(evolve(member, accepts_anonymous_writes=is_open))
                 working = etcd
             except (WorldError, ConfigError) as error:
                 members.append(ProbeFailure(str(error)))
-        return ProbedEtcd(tuple(members), _probe_store(settings, working) if working else None)
+        store = _probe_store(settings, working) if working else None
+    is_refused = (
+        settings.keys.file and is_etcd_remote(settings) and not settings.etcd.allow_anonymous
+    )
+    return ProbedEtcd(tuple(members), store, bool(is_refused))
+
+
+def _accepts_anonymous_writes(settings: Settings) -> bool:
+    """Try a write without credentials. Configured ones do not prove that etcd requires them."""
+    anonymous = evolve(settings.etcd, user="", password_file="", cert_file="", key_file="")
+    with closing(connect_etcd(evolve(settings, etcd=anonymous))) as etcd:
+        etcd.retry_period_s = 0.5
+        # etcd checks the permission for a put also if its condition is false, as this one is.
+        never = etcd.make_revision_condition(PROBE_KEY, -1)
+        try:
+            etcd.run_transaction([never], [etcd.make_put(PROBE_KEY, b"")])
+        except StoreError:
+            return False
+    return True
 
 
 def _probe_member(etcd: EtcdClient, default_quota: int) -> ProbedMember:
@@ -100,6 +124,13 @@ def _probe_store(settings: Settings, etcd: EtcdClient) -> ProbedEtcdStore:
 
 def judge_etcd(etcd: ProbedEtcd) -> list[Finding]:
     findings = [_judge_member(each) for each in etcd.members]
+    for member in etcd.members:
+        if isinstance(member, ProbedMember) and member.accepts_anonymous_writes:
+            message = (
+                f"{member.name} accepts anonymous writes, so anyone who reaches it can change the "
+                "metadata and add an admin key: make it require a login or a client certificate"
+            )
+            findings.append(Finding("etcd", FAIL if etcd.is_openness_refused else WARN, message))
     store = etcd.store
     if store is None:
         return findings

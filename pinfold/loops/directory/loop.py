@@ -570,9 +570,8 @@ class DirectoryLoop:
         elif self._store_failure and self._is_blocked_by_store_failure(message, now):
             self._refuse_for_store_failure(source, message)
         elif isinstance(message, commands.Status):
-            self.driver.hold(
-                self._add_process_counters_to_status(self.driver.machine.step(event, now))
-            )
+            ready = self.driver.machine.step(event, now)
+            self.driver.hold(self._add_process_counters_to_status(ready, message.key_or_role))
         else:
             self._record_link_report(source, message, now)
             counters = self.machine.state.counters
@@ -665,7 +664,7 @@ class DirectoryLoop:
             type(message).__name__, "dropped a message", why=reason, peer=source
         )
 
-    def _add_process_counters_to_status(self, ready: Ready) -> Ready:
+    def _add_process_counters_to_status(self, ready: Ready, key_or_role: str) -> Ready:
         """Add the process's and the transport's counters to a status response.
 
         The state machine's own state is not modified.
@@ -689,6 +688,8 @@ class DirectoryLoop:
                     for name, value in self.collect_counters(session_prefix[:-1]).items()
                     if can_see_counter(name, session_prefix)
                 }
+                if key_or_role and self._roles and self._roles.can_see_all(reply.target):
+                    visible |= self._roles.describe_keys(key_or_role)
                 report = evolve(
                     response.answer,
                     counters=tuple(sorted(visible.items())),

@@ -553,7 +553,7 @@ class NodeLoop:
             )
             if not isinstance(message, requests.HaveRead):
                 self._refuse_request(source, message, permitted)
-        elif isinstance(message, requests.NodeStat) and not roles.is_admin(source):
+        elif isinstance(message, requests.NodeStat) and not roles.can_see_all(source):
             ready = self.machine.step(message, self.now())
             replies = [
                 Reply(source, evolve(reply.message, guards=(), jobs=())) for reply in ready.reply
@@ -661,6 +661,7 @@ class NodeLoop:
         links = [f"node {self.machine.config.name} <-> node {address}" for address in silent]
         problems = [self._find_socket_problem(), self._detector.find_resource_problem()]
         merged = merge_counters(counters, self._wire.counters)
+        merged |= self._roles.collect_counters() if self._roles else {}
         return merged | make_link_counters(links) | make_problem_counters(problems)
 
     def _add_process_counters_to_status(self, ready: Ready) -> Ready:
