@@ -98,7 +98,7 @@ def test_key_with_a_leading_hyphen_can_be_revoked(tmp_path, capfd):
     key = "-h" + "A" * 41
     assert (
         cli("add", key, "--role", "Client: Team").out
-        == cli("remove", key).out
+        == cli("remove", key, code=1).out  # no directory confirms it
         == f"{key} client:Team\n"
     )
     assert cli("list").out == ""

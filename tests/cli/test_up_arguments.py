@@ -50,7 +50,7 @@ def test_up_warns_that_other_hosts_cannot_reach_its_nodes(host, tmp_path):
     set_up = "ip link set lo up && ip address add 10.0.0.1/32 dev lo"
     if subprocess.run(f"unshare -rn sh -c '{set_up}'", shell=True, check=False).returncode:
         pytest.skip("needs network namespaces and iproute2")
-    script = f'{set_up} && exec "$0" up --nodes=1 --dram=8MiB --bind=tcp://{host}:7400'
+    script = f'{set_up} && exec "$0" up --keys --nodes=1 --dram=8MiB --bind=tcp://{host}:7400'
     command = ["unshare", "-rn", "sh", "-c", script, PINFOLD]
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as up:
         try:

@@ -36,9 +36,9 @@ class Deployment:
         engine("connect", self.endpoint, cell, key, tenant)
         return engine
 
-    def change_keys(self, *arguments):
+    def change_keys(self, *arguments, code=0):
         options = {"user": SERVER_USER, "environment": self.admin_environment}
-        self.directory.run("pinfold", "keys", *arguments, **options)
+        self.directory.run("pinfold", "keys", *arguments, code=code, **options)
 
 
 def start_compose(network, dram):

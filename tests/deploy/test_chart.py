@@ -54,6 +54,18 @@ def render(*flags):
     }
 
 
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "--set=etcd.tlsSecret=tls",
+        "--set=etcd.user=pinfold,etcd.passwordSecret=login",
+        '--set-json=settings={"etcd.allow_anonymous":true}',
+    ],
+)
+def test_remote_etcd_is_accepted_with_credentials_or_consent(flag):
+    assert render("--set=etcd.endpoints={https://etcd:2379},etcd.tlsSecret=", flag)
+
+
 @pytest.mark.parametrize("name", MANIFESTS)
 def test_plain_manifest_is_current(name):
     assert (DEPLOY / name).read_text() == render_manifest(name), "run `make manifests`"
@@ -66,6 +78,8 @@ def test_plain_manifest_is_current(name):
         (["--set=nodes.replica=4"], "replica"),
         (["--set=cells[1].name=a"], "lists a twice"),
         (["--set=etcd.user=pinfold"], "needs etcd.passwordSecret"),
+        (["--set=etcd.endpoints={http://etcd:2379},etcd.tlsSecret="], "etcd.allow_anonymous"),
+        (["--set=etcd.endpoints={https://e:1},etcd.clientCertificate=false"], "allow_anonymous"),
         (["--set=nodes.perHost=true"], "set nodes.tenant"),
         (["--set=nodes.ssd=1TiB,nodes.storage=55Gi"], "nodes.storage .* is smaller"),
         (["--set=nodes.dram=6GiB,nodes.resources.limits.memory=6Gi"], "limits.memory .* too small"),

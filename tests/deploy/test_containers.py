@@ -33,7 +33,7 @@ def network(tmp_path):
 @pytest.mark.parametrize(
     "start", [start_compose, pytest.param(start_chart, marks=needs_programs("helm"))]
 )
-def test_only_the_tenants_container_gets_shared_memory(network, start):
+def test_only_the_tenants_container_gets_shared_memory(network, start, capfd):
     site = start(network, "128MiB")
     engine = site.start_engine(site.engine, ENGINE_USER)
     engine("store", "prompt")
@@ -50,7 +50,9 @@ def test_only_the_tenants_container_gets_shared_memory(network, start):
 
     (node,) = engine("list_nodes")
     assert engine("is_admitted", node, "/chat.key")
-    site.change_keys("remove", "client:chat")
+    site.change_keys("remove", "client:other")
+    site.change_keys("remove", "client:chat", code=1)
+    assert "has given its shared memory to the key" in capfd.readouterr().err
     wait_until(lambda: not engine("is_admitted", node, "/chat.key"), "the node rejects the key")
 
 
@@ -126,8 +128,9 @@ def test_streams_work_through_a_port_mapping(network, capfd):
     rules = "tcp dport 8401 redirect to 7401; tcp dport 8402 redirect to 7402; tcp dport 7402 drop"
     chain = f"chain mapping {{ type nat hook prerouting priority -100; {rules}; }}"
     second.configure("nft", f"table ip nat {{ {chain}; }}")
-    directory = first.start("pinfold", "directory", "--bind=:7400", "--advertise=h1:7400")
-    node = ["pinfold", "node", "--name=n1", "--endpoints=h1:7400", "--dram=128MiB", "--ssd=0"]
+    pinfold = "pinfold", "--set=keys.allow_unauthenticated=true"
+    directory = first.start(*pinfold, "directory", "--bind=:7400", "--advertise=h1:7400")
+    node = [*pinfold, "node", "--name=n1", "--endpoints=h1:7400", "--dram=128MiB", "--ssd=0"]
     second.run(*node, code=2)
     assert "other hosts cannot reach this node at tcp://127.0.0.1" in capfd.readouterr().err
     node += ["--bind=:7401", "--advertise=h2:8401", "--set=node.advertise_stream_port=8402"]

@@ -36,6 +36,7 @@ LINKS = tuple(map("-".join, combinations(ROLES, 2)))
 ENDPOINTS = ",".join(f"tcp://{ADDRESSES[host]}:7400" for host in HOSTS)
 PINFOLD = (sys.executable, "-m", "pinfold")
 RECOVER_S = 15
+OPEN = "--set keys.allow_unauthenticated=true"
 TIMEOUT_MS = 2_000
 NUMBERS = count()
 
@@ -66,9 +67,9 @@ def start_servers(network, folder):
             f"--listen-peer-urls http://{ip}:2380 --initial-advertise-peer-urls http://{ip}:2380 "
             f"--listen-client-urls http://{ip}:2379 --advertise-client-urls http://{ip}:2379 "
             "--data-dir",
-            "directory": f"--bind tcp://{ip}:7400 --etcd {etcd} --data",
+            "directory": f"{OPEN} --bind tcp://{ip}:7400 --etcd {etcd} --data",
             "node": f"--name {host} --bind tcp://{ip}:7401 --endpoints tcp://{ip}:7400 "
-            f"--set node.host={host} --dram 256MiB --ssd 0 --data",
+            f"{OPEN} --set node.host={host} --dram 256MiB --ssd 0 --data",
         }
         for role, flags in commands.items():
             data = folder / f"{role}-{host}"

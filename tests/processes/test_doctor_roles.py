@@ -29,8 +29,13 @@ def test_each_host_gets_the_checks_of_its_role(tmp_path, capfd, monkeypatch):
         engine = "--endpoints=@engine/cells", "--key=engine/client-chat.key"
         flags = engine if host == "engine" else [f"--config={host}/pinfold.toml"]
         findings = cli(*flags, *more, "doctor", "--json", code=None).data["findings"]
-        problems = {each["what"] for each in findings if each["verdict"] != "ok"}
-        # The cell has no standby, and /dev/shm may be small.
+        problems = {
+            each["what"]
+            for each in findings
+            if each["verdict"] != "ok"
+            if not (each["verdict"] == "warn" and "anonymous writes" in each["sentence"])
+        }
+        # The cell has no standby, its etcd has no login, and /dev/shm may be small.
         return {each["what"] for each in findings}, problems - {"standby", "shm", "python"}
 
     with EtcdServer(tmp_path) as etcd, Site(tmp_path / "site") as site:

@@ -17,7 +17,7 @@ from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.client.loop import CallFailed
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.processes.serving import NO_AUTH_WARNING, is_reachable_from_other_hosts
+from pinfold.settings.addresses import is_reachable_from_other_hosts
 from pinfold.settings.keys import (
     key_file_path,
     load_client_key,
@@ -338,10 +338,10 @@ def test_cli_creates_lists_and_revokes_access_keys(
     assert cli("keys", "list", *flags).data == [{"key": node["key"], "role": "node:n1"}]
     cli("keys", "add", directory["key"], "--role", "client:a", *flags)
     assert len(cli("keys", "list", *flags).data) == 2
-    assert cli("keys", "remove", "client:a", *flags).data == [
+    assert cli("keys", "remove", "client:a", *flags, code=1).data == [
         {"key": directory["key"], "role": "client:a"}
     ]
-    assert "is not on the allowlist" in cli("keys", "remove", "client:a", *flags, code=None).err
+    assert "is not on the allowlist" in cli("keys", "remove", "client:b", *flags, code=1).err
     assert "already" in cli("keys", "new", str(tmp_path), "--role", "node:n1", code=2).err
     assert "invalid role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
     assert (
@@ -389,8 +389,8 @@ def test_non_loopback_bind_address_is_detected(bind: str, is_exposed: bool) -> N
 
 def test_status_warns_about_an_exposed_keyless_directory() -> None:
     report = StatusReport((), 0, 0, 0, 0, "s", (("process.without_keys", 1),))
-    assert NO_AUTH_WARNING in _format_status(report, [])
-    assert NO_AUTH_WARNING not in _format_status(evolve(report, counters=()), [])
+    assert "can read, delete and forge data" in str(_format_status(report, []))
+    assert "forge" not in str(_format_status(evolve(report, counters=()), []))
 
 
 def test_only_admin_sets_limits_and_servers_enforce_them(

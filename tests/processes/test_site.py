@@ -55,7 +55,7 @@ def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
     cli("site", str(tmp_path), "--tenants", "y")
     assert list_roles() == 2 * [["admin", "client:x", "client:y", "node:*"]]
     (tmp_path / "allowed").unlink()
-    cli("--config", f"{tmp_path}/pinfold.toml", "--cell", "a", "keys", "remove", "client:x")
+    cli("--config", f"{tmp_path}/pinfold.toml", "--cell", "a", "keys", "remove", "client:x", code=1)
     assert list_roles() == 2 * [["admin", "client:y", "node:*"]]
 
 
@@ -76,7 +76,7 @@ def test_revocation_fails_while_a_cell_has_an_old_file(tmp_path, capfd, monkeypa
             assert b"ready" in process.stdout.readline()
         remove = ("--config", f"{site}/pinfold.toml", "keys", "remove")
         with monkeypatch.context() as patch:
-            patch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 4_000)  # cell b never confirms
+            patch.setattr("pinfold.cli.revocation.SETTLE_MS", 1_000)  # cell b never confirms
             error = cli(*remove, "client:x", code=1).err
         assert ("cell a" in error, "cell b: its directory has another" in error) == (False, True)
         (copy / "allowed").unlink()
@@ -130,7 +130,7 @@ def test_revocation_ignores_a_partial_endpoint_list(etcd, tmp_path, capfd, monke
     cli("site", str(tmp_path), *flags.split())
     cli("keys", "new", str(tmp_path), "--role", "client:x")
     monkeypatch.setenv("PINFOLD_CLIENT_ENDPOINTS", "a=127.0.0.1:1")
-    cli("--config", f"{tmp_path}/pinfold.toml", "keys", "remove", "client:x")
+    cli("--config", f"{tmp_path}/pinfold.toml", "keys", "remove", "client:x", code=1)
     for cell in "ab":
         roles = SharedAllowlist(etcd.client(f"{prefix}/{cell}/0")).read()
         assert sorted(roles.values()) == ["admin", "node:*"]

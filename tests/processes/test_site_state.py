@@ -92,7 +92,7 @@ def test_other_site_cannot_use_an_etcd_store(
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, "belongs to another site" in done.stderr) == (2, True)
     assert client.read_prefix_snapshot(b"").revision == before
-    cli(*first.config, "keys", "remove", "client:chat")
+    assert "does not answer" in cli(*first.config, "keys", "remove", "client:chat", code=1).err
     # The documented way to hand a store to new keys.
     client.run_transaction([], [client.make_put(b"k/site", b"")])
     cli(*second.config, "backup", "copy", "--cell=a")
@@ -105,11 +105,11 @@ def test_metadata_folder_follows_key_rotation_but_refuses_another_site(make_site
 
     first, second = make_site("one", "a"), make_site("two", "a")
     open_store(first)
-    for name in ("directory.key", "node.key"):
+    for name, code in (("directory.key", 0), ("node.key", 1)):  # no directory runs to confirm
         old = read_key(first.folder / name).pair.public
         (first.folder / name).unlink()
         cli("site", "one")
-        cli(*first.config, "keys", "remove", old)
+        cli(*first.config, "keys", "remove", old, code=code)
         open_store(first)
     with pytest.raises(StoreForeign, match="another site"):
         open_store(second)

@@ -176,9 +176,14 @@ def test_lmdb_store_with_an_unreadable_cell_name_is_not_claimed(tmp_path):
 def test_key_command_fails_unless_every_cell_confirms(tmp_path, cli, monkeypatch):
     monkeypatch.setattr("pinfold.cli.allowlists.CONFIRM_MS", 50)
     cli("keys", "cluster", str(tmp_path))
-    remove = ("--key", f"{tmp_path}/directory.key", "--endpoints", "a=:1,b=:2", "keys", "remove")
-    assert "cell b: its directory does not answer" in cli(*remove, "node:n1", code=1).err
-    cli(*remove, "node:n2", "--cell", "a")
+    public = read_key(tmp_path / "directory.key").pair.public
+    keys = f"--key={tmp_path}/directory.key", f"--endpoints=a=:1#{public},b=:2#{public}", "keys"
+    for change in (("add", "A" * 43, "--role=admin"), ("remove", "node:n1")):
+        assert "cell b: its directory does not answer" in cli(*keys, *change, code=1).err
+    cli(*keys, "add", "A" * 43, "--role=client:a", "--cell=a")
+    error = cli(*keys, "remove", "node:n2", "--cell=a", code=1).err
+    assert "cell a: its directory does not answer at tcp://127.0.0.1:1:" in error
+    assert "cell b" not in error
 
 
 @pytest.mark.parametrize(
