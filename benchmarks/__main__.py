@@ -19,6 +19,7 @@ long_lookups    the CPU time of a long lookup in vLLM and SGLang (needs `make en
 sglang_loads    SGLang's load rate on the host and over a delayed link (needs `make engines`, root)
 ssd_hits        the CPU time of a hit from the host's own SSD (needs `make engines`)
 containers      loads of an engine in its own container, against a host process (needs root)
+connecting      the time to connect to servers without keys, against the last release
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
 deletions       a node's steps with 1,000 and with 100,000 deletions that its storage refuses
@@ -64,6 +65,7 @@ SECTIONS = (
     "sglang_loads",
     "ssd_hits",
     "containers",
+    "connecting",
     "usable_hits",
     "page_cost",
     "deletions",
