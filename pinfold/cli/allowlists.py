@@ -197,4 +197,7 @@ def _find_other_allowlist(settings: Settings, addresses: tuple[str, ...], roles:
         time.sleep(0.1)
     if reported is None:
         return "its directory does not answer the admin key"
-    return "its directory has another allowlist; copy the file there, or change it with --cell"
+    return (
+        "its directory has another allowlist; copy the file there, or change it with --cell, and "
+        "revoke here what was revoked there"
+    )

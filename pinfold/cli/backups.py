@@ -203,7 +203,7 @@ def run_restore_command(
         store.fence(state.meta.term)
         if store.commit(writes) is not Outcome.DONE:
             raise store.failure or StoreError(f"cannot write to {staged}")
-        restore_key_history(settings, source, remote)
+        restore_key_history(settings, remote, source, from_nodes=from_nodes)
         if remote:
             _upload_to_etcd(remote, store)
         elif is_custom:
@@ -273,7 +273,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
                 )
         with _stage_new_store(settings, data) as staged:
             _back_up_before_replacing(settings, remote)
-            restore_key_history(settings, None, remote)
+            restore_key_history(settings, remote)
             with open_lmdb_store(settings, staged) as copy:
                 _upload_to_etcd(remote, copy)
             # Replace the local store with its backup. A directory refuses to start on a backup, so
@@ -290,7 +290,7 @@ def run_move_metadata_command(cli: CliContext, to: str) -> None:
             store.fence(store.term + 1)  # fence out a stalled leader that may still wake up
             _download_from_etcd(settings, remote, staged)
             open_lmdb_store(settings, staged, copied=True).close()
-            restore_key_history(settings, None, None)
+            restore_key_history(settings, None)
             _install_store(staged, data)
             store.mark_store_as_outdated_copy()
     location = remote.name if to == "etcd" else str(data)

@@ -22,10 +22,16 @@ def read_cell_key_history(settings: Settings) -> dict[str, str] | None:
     return revoked
 
 
-def restore_key_history(settings: Settings, backup: Path | None, remote: EtcdClient | None) -> None:
-    """Give the metadata folder, and `remote` if given, all that they and a backup know."""
+def restore_key_history(
+    settings: Settings,
+    remote: EtcdClient | None,
+    backup: Path | None = None,
+    *,
+    from_nodes: bool = False,
+) -> None:
+    """Give the metadata folder, and `remote` if given, all that they and the source know."""
     histories = [read_cell_key_history(settings), read_key_history(backup) if backup else None]
-    if (settings.node.data / NODE_MARKER_NAME).exists():  # for a restore from that node
+    if from_nodes and (settings.site.folder or (settings.node.data / NODE_MARKER_NAME).exists()):
         histories.append({})
     known = [history for history in histories if history is not None]
     if not known:

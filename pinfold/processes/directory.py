@@ -224,9 +224,14 @@ class DirectoryProcess:
         if self._key is None or file is None:
             return None
         history = KeyHistory(self.settings.directory.data)
-        self._allowlist = Allowlist(
-            lambda: history.read_allowlist_update(file), own_key=self._key.public
-        )
+        file.revoked |= history.revoked
+
+        def read_update() -> dict[str, str] | None:
+            roles = file()
+            history.add(file.revoked)
+            return roles
+
+        self._allowlist = Allowlist(read_update, own_key=self._key.public)
         if not self._allowlist.version:  # the file is missing or empty
             self._allowlist.replace_roles({})
         return Roles(self._allowlist, lambda: history.recorded)

@@ -16,7 +16,6 @@ from typing import Final
 from pinfold.backends.base import StoreDenied, StoreError
 from pinfold.backends.metadata.lmdb_folder import SITE_NAME
 from pinfold.settings.files import replace_text
-from pinfold.settings.keys import AllowlistFile
 
 _REVOKED: Final = "revoked:"
 
@@ -79,11 +78,3 @@ class KeyHistory:
                 extend_key_history(self._folder, self.revoked)
                 self.recorded = self.revoked
                 self._is_saved = True
-
-    def read_allowlist_update(self, file: AllowlistFile) -> dict[str, str] | None:
-        """Return a new version of the file without the revoked keys, or None if there is none."""
-        roles = file()
-        self.add({} if roles is None else file.revoked)
-        if roles is None:
-            return None
-        return {key: role for key, role in roles.items() if key not in self.revoked}

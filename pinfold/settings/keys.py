@@ -313,7 +313,7 @@ class AllowlistFile:
         self.file = file
         self.watch = WatchedFile(file, "allowlist", log)
         self.revoked: dict[str, str] = {}
-        """The keys that any version so far has marked as revoked, with their roles."""
+        """The keys that any version so far has marked as revoked, and those of the caller."""
         self._text = ""
         self._roles: dict[str, str] = {}
         self._update: dict[str, str] | None = None
@@ -331,14 +331,19 @@ class AllowlistFile:
         self.watch.poll(lambda: read_text(self.file, ALLOWLIST_BYTES_MAX), self._apply)
         update = self._update
         self._update = None
-        return update
+        return None if update is None else self._drop_revoked(update)
+
+    def _drop_revoked(self, roles: Mapping[str, str]) -> dict[str, str]:
+        return {key: role for key, role in roles.items() if key not in self.revoked}
 
     def _apply(self, text: str) -> str:
         roles = _parse_allowlist(text)
         check_last_line(text, self._text)
-        change = describe_role_change(self._roles, roles)
+        before = self._drop_revoked(self._roles)
         self.revoked |= _parse_revoked_keys(text)
+        changes = [describe_role_change(before, self._drop_revoked(roles))]
+        changes += [f"ignored the revoked key {key}" for key in roles if key in self.revoked]
         self._text = text
         self._roles = roles
         self._update = roles
-        return change
+        return ", ".join(filter(None, changes))

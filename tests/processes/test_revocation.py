@@ -135,6 +135,7 @@ def test_revoked_key_outlasts_an_older_file_and_a_restart(make_hosts, cli, store
     cli(*host.config, *REMOVE)  # this host has no admin's key
     apply_older_allowlist()
     assert not is_admitted()
+    assert "ignored the revoked key" in host.read_log()
 
     directory.kill()
     directory.wait()
