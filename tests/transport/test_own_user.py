@@ -227,18 +227,42 @@ def find_descriptor(peer):
     return None
 
 
+def send_and_leave(sock, name):
+    """Send a query and hang up. Return the server's descriptor, once ZeroMQ has closed it."""
+    descriptor = find_descriptor(sock)
+    send_query(sock, name)
+    sock.shutdown(socket.SHUT_WR)
+    assert sock.recv(1) == b""  # ZeroMQ has closed its end
+    return descriptor
+
+
+def test_last_message_of_an_admitted_peer_is_delivered(stack):
+    server = stack.enter_context(ServerWire(own_user_only=True))
+    client = open_zmtp(stack, server, os.geteuid(), b"id")
+    send_query(client, "client/a")
+    receive_senders(server)
+
+    send_and_leave(client, "client/a")
+
+    assert receive_senders(server) == ["client/a"]
+
+
 @pytest.mark.own_process
 @pytest.mark.parametrize("user", [os.geteuid(), pytest.param(OTHER_USER, marks=NEEDS_ROOT)])
-def test_message_is_dropped_if_a_trusted_peer_has_its_descriptor_now(kernel, stack, user):
+@pytest.mark.parametrize("is_incoming", [True, False])
+def test_message_is_dropped_if_a_trusted_peer_has_its_descriptor_now(stack, user, is_incoming):
     server = stack.enter_context(ServerWire(own_user_only=True))
-    successor = stack.enter_context(socket.socket())
-    stranger = open_zmtp(stack, server, user, b"first")
-    descriptor = find_descriptor(stranger)
-    send_query(stranger, "client/stranger")
-    stranger.shutdown(socket.SHUT_WR)
-    wait_until(lambda: not os.path.exists(f"/proc/self/fd/{descriptor}"), "ZeroMQ closes it")
-    successor.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
-    wait_until(lambda: os.path.exists(f"/proc/self/fd/{descriptor}"), "ZeroMQ uses it again")
+    if is_incoming:
+        successor = stack.enter_context(socket.socket())
+    else:
+        successor, outgoing = connect_pair(stack, os.geteuid())
+    descriptor = send_and_leave(open_zmtp(stack, server, user, b"first"), "client/stranger")
+    if is_incoming:
+        successor.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
+    else:
+        stack.callback(os.close, os.dup2(outgoing.fileno(), descriptor))
+        outgoing.close()
+    wait_until(lambda: os.path.exists(f"/proc/self/fd/{descriptor}"), "it is in use again")
     assert find_descriptor(successor) == descriptor
 
     messages = server.poll(0)
