@@ -244,14 +244,15 @@ def test_no_room_is_made_for_a_group_that_cannot_move(fields: dict[str, Any], ev
     [
         (7, (), N2),
         (8, (), STORE),
-        (8, (Part.STORE,), N2),
+        (6, (Part.STORE,), N2),
+        (8, (Part.STORE,), None),
         (7, (Part.PEER,), STORE),
         (7, (Part.PEER, Part.STORE), N2),
         (8, (Part.PEER, Part.STORE), STORE),
     ],
 )
 def test_drain_prefers_a_reachable_node_below_its_watermark(
-    used: int, failing: tuple[Part, ...], target: NodeName
+    used: int, failing: tuple[Part, ...], target: NodeName | None
 ) -> None:
     d = StagedDirectory(capacity=10, stores=1, high=800)
     d.add("a")
@@ -262,7 +263,7 @@ def test_drain_prefers_a_reachable_node_below_its_watermark(
     if Part.PEER in failing:
         d.fail(N2, Part.PEER, "node/n1")
     drain(d)
-    assert d.incoming() == {"a": target}
+    assert d.incoming() == ({"a": target} if target else {})
 
 
 def test_drained_group_follows_its_parent() -> None:
