@@ -439,6 +439,8 @@ class Awaited:
     """
     is_count_complete: bool = added_field(False)
     """False if `evicted_groups` omits the time before a directory's restart or failover."""
+    awaits_store: bool = added_field(False)
+    """For a drain, whether the first of `missing_nodes` is a shared store."""
 
 
 @define
@@ -545,9 +547,11 @@ class NodeLine:
     missing: bool = added_field(False)
     """True if the node is down without a finished drain. An older directory never sets it."""
     awaited_nodes: tuple[NodeName, ...] = added_field(())
-    """The nodes that this node's drain waits for, because the others lack space."""
+    """The shared stores and nodes that this node's drain waits for, because others lack space."""
     wait_causes: tuple[str, ...] = added_field(())
     """Why each of `awaited_nodes` takes no group. An older directory gives none."""
+    awaits_store: bool = added_field(False)
+    """Whether the first of `awaited_nodes` is a shared store."""
 
     @property
     def is_retired(self) -> bool:

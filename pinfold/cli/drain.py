@@ -134,8 +134,7 @@ def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeL
 @explain_lost_contact("drain")
 def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> answers.Awaited:
     def format_progress(last: answers.Awaited) -> str:
-        if last.missing_nodes:
-            wait = describe_drain_wait(last.missing_nodes, last.wait_causes)
+        if wait := describe_drain_wait(last):
             return f"{node} is still draining, and {wait}"
         try:
             lines = _fetch_node_lines(conn, node)
@@ -180,8 +179,8 @@ def _wait_while_drain_advances(
                 raise
             time.sleep(POLL_MS / 1_000)
     message = f"{node} is still draining: {left} copies are left"
-    if last is not None and last.missing_nodes:
-        message += f". It {describe_drain_wait(last.missing_nodes, last.wait_causes)}"
+    if last is not None and (wait := describe_drain_wait(last)):
+        message += f". It {wait}"
     raise make_refusal("NodeNotReady", message)
 
 

@@ -121,15 +121,19 @@ def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
     return f"waits for {names}: start each, or wipe its disk and run `pinfold drain NODE --forget`"
 
 
-def describe_drain_wait(awaited_nodes: Sequence[str], causes: Sequence[str]) -> str:
-    """Return what a drain waits for, with the first node's cause and the remedy."""
-    first, *others = awaited_nodes
-    cause = causes[0] if causes else "is down"  # an older directory names no other nodes
+def describe_drain_wait(wait: NodeLine | Awaited) -> str:
+    """Return what a drain waits for, with the first target's cause and the remedy, or ""."""
+    targets = wait.awaited_nodes if isinstance(wait, NodeLine) else wait.missing_nodes
+    if not targets:
+        return ""
+    first, *others = targets
+    # An older directory names only nodes that are down.
+    cause = wait.wait_causes[0] if wait.wait_causes else "is down"
     subject = "each" if others else "it"
-    return (
-        f"waits for {abbreviate_names(awaited_nodes)} to take its groups ({first} {cause}): "
-        f"start or repair {subject}, or drain {subject} to have them evicted"
-    )
+    remedy = f"start or repair {subject}, or drain {subject} to have them evicted"
+    if wait.awaits_store:
+        remedy = "repair the store if this lasts"
+    return f"waits for {abbreviate_names(targets)} to take its groups ({first} {cause}): {remedy}"
 
 
 def describe_problems_of_node(
@@ -217,9 +221,8 @@ def iter_node_problems(line: NodeLine, counters: Iterable[str] | None) -> Iterat
             yield Problem(_Urgency.SYMPTOM, node, text)
     for operation in line.stuck:
         yield Problem(_Urgency.CONSEQUENCE, node, f"stuck: {operation}")
-    if line.awaited_nodes:
-        text = f"its drain {describe_drain_wait(line.awaited_nodes, line.wait_causes)}"
-        yield Problem(_Urgency.CONSEQUENCE, node, text)
+    if wait := describe_drain_wait(line):
+        yield Problem(_Urgency.CONSEQUENCE, node, f"its drain {wait}")
     if line.alive and line.draining and not line.copies:
         text = "drained, but running: stop it, or run `pinfold drain NODE --off`"
         yield Problem(_Urgency.NOTICE, node, text)

@@ -289,6 +289,49 @@ def test_background_transfers_are_limited_in_bytes(monkeypatch, work):
     assert sum(copy.role is Role.INCOMING for copy in copies) == 2
 
 
+def fill_cell(nodes=2):
+    """Return a cluster with full nodes and an empty store, and its keys."""
+    cluster = Cluster(nodes=nodes, dram=40, spill=False)
+    names = cluster.shape.node_names
+    keys = [cluster.put(cluster.make_prompt(1), node=name)[0] for name in names for _ in range(39)]
+    assert count_readable(cluster, keys) == len(keys)
+    return cluster, keys
+
+
+def count_readable(cluster, keys):
+    query = commands.Locate("", "", tuple(map(group_id, keys)), prefix=False, touch=False)
+    return len(cluster.run([Ask(query)])[0].value.routes)
+
+
+def wait_for_drain(cluster, timeout_ms, left_ms=0):
+    query = commands.Await("", "", "drained", node="n1", timeout_ms=timeout_ms, left_ms=left_ms)
+    return cluster.run([Ask(query)], timeout_ms + 1_000)[0].value
+
+
+@pytest.mark.parametrize(("nodes", "fault"), [(2, "failing"), (1, "failing"), (2, "hung")])
+def test_drain_outlasts_an_outage_of_its_store(nodes, fault):
+    cluster, keys = fill_cell(nodes)
+    setattr(cluster, fault, cluster.on_all_nodes(STORE))
+    cluster.run([Do(commands.Drain("n1"))])
+    waiting = wait_for_drain(cluster, 6_000)
+    assert (waiting.missing_nodes, waiting.awaits_store) == ((STORE,), True)
+    setattr(cluster, fault, set())
+    assert wait_for_drain(cluster, 30_000).evicted_groups == 0
+    assert count_readable(cluster, keys) == len(keys)
+
+
+@pytest.mark.parametrize("left_ms", [0, 30_000])
+def test_drain_does_not_overload_a_slow_store(left_ms):
+    cluster, keys = fill_cell()
+    cluster.spill_ms = 500
+    cluster.run([Do(commands.Drain("n1"))])
+    began = cluster.now
+    while wait_for_drain(cluster, 1_000, left_ms).outcome == "timeout":
+        assert not cluster.state.membership.links["n1"].symptoms
+    assert count_readable(cluster, keys) == len(keys)
+    assert cluster.now - began < 1.1 * 39 * cluster.spill_ms
+
+
 def fill_at_ratio(ratio, chunks=12, prompts=36, **options):
     """Put prompts `ratio` times as fast as the store writes. Return its utilization too."""
     cluster = Cluster(**options)

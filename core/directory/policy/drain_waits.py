@@ -1,7 +1,7 @@
-"""When a drain waits for another node, instead of evicting.
+"""When a drain waits for a node or shared store, instead of evicting.
 
-A node is *hindered* if it is undrained and cannot take a group now, but may later. See "Missing and
-retired nodes" in failure_model.md.
+Such a target is *hindered* if it is undrained and cannot take a group now, but may later. See
+"Missing and retired nodes" in failure_model.md.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import absence, capacity, health, stranded
 from pinfold.core.directory.state import DirectoryState, Group, Node
 from pinfold.core.ids import FREEING, SLOT_BYTES, NodeName
+from pinfold.core.reports import Part
 
 RESERVED_MS: Final = 60_000
 BYTES_PER_MS: Final = 100_000
@@ -20,7 +21,7 @@ COPY_MS: Final = 20
 
 
 def find_hindrances(ctx: StepContext, source: NodeName) -> dict[NodeName, str]:
-    """Return the nodes that are hindered from taking groups from `source`, each with its cause."""
+    """Return the targets that are hindered from taking groups from `source`, with the causes."""
     state = ctx.state
     causes = dict.fromkeys(list_nodes_that_may_return(ctx), "is down")
     cut_off = health.list_nodes_unable_to_reach_source(state, source)
@@ -39,6 +40,20 @@ def find_hindrances(ctx: StepContext, source: NodeName) -> dict[NodeName, str]:
             causes[name] = f"is degraded: {symptoms[0].detail}"
         elif name in state.stuck_space.stranded:
             causes[name] = "cannot write to its disk"
+    return causes | _find_hindered_stores(ctx, source)
+
+
+def _find_hindered_stores(ctx: StepContext, source: NodeName) -> dict[NodeName, str]:
+    state = ctx.state
+    symptoms = state.membership.get_link(source).symptoms
+    failures = {each.subject: each.detail for each in symptoms if each.part is Part.STORE}
+    causes = {}
+    for name in capacity.list_stores_of(ctx, state.nodes[source]):
+        if name in failures:
+            causes[name] = failures[name].removeprefix(f"store {name} ")
+        elif state.leaving.get(name):
+            # The moves that failed during an outage occupy the store until they are deleted.
+            causes[name] = "is freeing space"
     return causes
 
 
@@ -54,14 +69,21 @@ def list_nodes_that_may_return(ctx: StepContext) -> tuple[NodeName, ...]:
     return tuple(names)
 
 
-def list_nodes_to_await(ctx: StepContext, source: Node, group: Group) -> list[NodeName]:
-    """Return the hindered nodes that could ever take a group."""
-    hindered = find_hindrances(ctx, source.name)
-    return [name for name in hindered if could_ever_take(ctx.state, name, group)]
+def list_targets_to_await(ctx: StepContext, source: Node, group: Group) -> list[NodeName]:
+    """Return the hindered nodes that could ever take a group, and the stores with space for it."""
+    awaited = []
+    for name in find_hindrances(ctx, source.name):
+        if capacity.is_shared_store(ctx, name):
+            is_suitable = will_have_free_space(ctx, name, group)
+        else:
+            is_suitable = could_ever_take(ctx.state, name, group)
+        if is_suitable:
+            awaited.append(name)
+    return awaited
 
 
 def try_waiting(ctx: StepContext, name: NodeName, awaited: list[NodeName]) -> bool:
-    """Let a node's drain wait for other nodes, and return False if its time for that is up.
+    """Let a node's drain wait for hindered targets, and return False if its time for that is up.
 
     A wait outlasts the moves that fail while a symptom has briefly gone. One that has timed out
     stays so, or the drain would wait again after each batch of evictions.
@@ -101,8 +123,12 @@ def has_free_space(ctx: StepContext, name: NodeName, group: Group) -> bool:
 
 
 def will_have_free_space(ctx: StepContext, name: NodeName, group: Group) -> bool:
-    """Like `has_free_space`, for a hindered node once it has recovered."""
+    """Like `has_free_space`, for a hindered target once it has recovered."""
     state = ctx.state
+    if capacity.is_shared_store(ctx, name):
+        # A drain fills a store to its capacity, and not only to a watermark.
+        staying, limit = capacity.measure_fill(ctx, name, group.spec.slots)
+        return staying + group.spec.slots <= limit
     if name not in state.nodes or has_promised_copy(state, name, group):
         return False
     if stranded.find_counted(state, name) is None:
@@ -132,10 +158,12 @@ def is_short_of_time(ctx: StepContext, node: Node) -> bool:
     return any(0 < waiter.gives_up_at <= ends_at for waiter in waiters)
 
 
-def describe_awaited_nodes(ctx: StepContext, name: NodeName) -> dict[NodeName, str]:
-    """Return the nodes that the drain of a node is waiting for, each with its cause."""
+def describe_awaited_targets(ctx: StepContext, name: NodeName) -> dict[NodeName, str]:
+    """Return the stores, and then the nodes, that a node's drain waits for, with the causes."""
     drains = ctx.state.drains
     if name not in drains.without_target or name not in ctx.state.copies_at:
         return {}
     causes = find_hindrances(ctx, name)
-    return {each: causes[each] for each in sorted(drains.awaited_nodes[name]) if each in causes}
+    awaited = [each for each in drains.awaited_nodes[name] if each in causes]
+    awaited.sort(key=lambda each: (not capacity.is_shared_store(ctx, each), each))
+    return {each: causes[each] for each in awaited}

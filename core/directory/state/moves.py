@@ -28,11 +28,11 @@ class Drains(Part):
     refused_repairs: dict[GroupId, int] = soft(dict)
     """Per promised group on a draining node, how many replacements have found no space."""
     without_target: dict[NodeName, None] = soft(dict)
-    """The nodes whose drain has had to wait for another node since the last repair pass."""
+    """The nodes whose drain has had to wait for a target since the last repair pass."""
     awaited_nodes: dict[NodeName, tuple[NodeName, ...]] = soft(dict)
-    """Per draining node, the nodes that its drain last waited for."""
+    """Per draining node, the nodes and shared stores that its drain last waited for."""
     waiting_since: dict[NodeName, int] = soft(dict)
-    """Per draining node, when that wait began. It ends once one of those nodes takes a group."""
+    """Per draining node, when that wait began. It ends once one of those takes a group."""
     waited_at: dict[NodeName, int] = soft(dict)
     """Per draining node, when its drain last had a reason to wait."""
     drain_evictions: dict[NodeName, int] = statistic(dict)

@@ -1,11 +1,11 @@
-"""A drain of n1 beside the full node n2, and a node n3 that has space but cannot take a group."""
+"""A drain of n1 beside the full node n2, and a node or store with space that takes no group."""
 
 import pytest
 
 from pinfold.core import commands, reports
 from pinfold.core.ids import NodeName, State
 from pinfold.core.reports import Part, Symptom
-from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness
+from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness
 
 LIMIT_MS = 6_000
 MOVE_MS = 2_000
@@ -21,25 +21,32 @@ GROUPS = "a", "b", "x", "y"
 
 
 class Cell(DirectoryHarness):
+    faulty_node = N3
+
     def __init__(self, fault, **n3):
-        self.fault = {}
-        config = {"absent_limit_ms": LIMIT_MS, "move_ms": MOVE_MS, "high": 800, "low": 800}
-        super().__init__(N1, N2, capacity=5, **config)
-        for name in GROUPS:
-            self.put(name, N1 if name < "x" else N2, blocks=2)
+        self.fill()
         self.register(N3, **n3)
         self.set_fault(fault)
 
+    def fill(self, **more):
+        self.fault = {}
+        config = {"absent_limit_ms": LIMIT_MS, "move_ms": MOVE_MS, "high": 800, "low": 800}
+        super().__init__(N1, N2, capacity=5, **config, **more)
+        for name in GROUPS:
+            self.put(name, N1 if name < "x" else N2, blocks=2)
+
     def set_fault(self, fault):
         self.fault = fault
-        self.send_heartbeat(N3)
+        self.send_heartbeat(self.faulty_node)
 
     def send_heartbeat(self, name, **more):
-        if name != N3 or not self.fault:
+        if name != self.faulty_node or not self.fault:
             return super().send_heartbeat(name, **more)
-        number = self.state.membership.numbers.get(N3, 0)
+        number = self.state.membership.numbers.get(name, 0)
         term = self.state.meta.term
-        return self.step(reports.Heartbeat(N3, self.incarnation_of(N3), term, number, **self.fault))
+        return self.step(
+            reports.Heartbeat(name, self.incarnation_of(name), term, number, **self.fault)
+        )
 
     def drain(self, for_ms=1_000):
         self.execute(commands.Drain(N1))
@@ -169,3 +176,76 @@ def test_drain_names_its_only_target_while_it_retries():
     cell.drain(500)
     assert cell.list_targets() == [N3]
     assert cell.ask(timeout_ms=0).wait_causes == ("cannot fetch from n1",)
+
+
+STORE_FAILS = {"symptoms": (Symptom(Part.STORE, STORE, f"store {STORE} refuses writes"),)}
+
+
+class CellWithStore(Cell):
+    faulty_node = N1
+
+    def __init__(self, fault, slots=4):
+        self.fill(stores=slots, spill=False)
+        self.set_fault(fault)
+
+
+def test_drain_waits_for_a_failing_store_and_names_the_cause():
+    cell = CellWithStore(STORE_FAILS)
+    cell.drain(LIMIT_MS - 1_000)
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [])
+    awaited = cell.ask(timeout_ms=0)
+    assert (awaited.missing_nodes, awaited.wait_causes) == ((STORE,), ("refuses writes",))
+    line, *_ = cell.send_request(commands.Status(CLIENT, "s")).nodes
+    assert (line.awaited_nodes, line.awaits_store) == ((STORE,), True)
+    cell.set_fault({})
+    cell.advance(1_000)
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [STORE])
+
+
+def test_awaited_store_is_named_before_awaited_nodes():
+    cell = CellWithStore(STORE_FAILS)
+    cell.register(NodeName("a1"), ready=False)
+    cell.drain()
+    assert cell.ask(timeout_ms=0).missing_nodes == (STORE, "a1")
+
+
+def test_wait_for_a_store_ends_after_the_limit():
+    cell = CellWithStore(STORE_FAILS)
+    cell.drain(LIMIT_MS + 2_000)
+    assert cell.has_evicted()
+
+
+def test_caller_that_is_short_of_time_does_not_wait_for_a_store():
+    cell = CellWithStore(STORE_FAILS)
+    cell.drain()
+    cell.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=2_000, left_ms=30_000))
+    cell.tick()
+    assert cell.has_evicted()
+
+
+@pytest.mark.parametrize("is_only_target", [False, True])
+@pytest.mark.parametrize(("slots", "waits"), [(1, False), (2, True)])
+def test_drain_waits_only_for_a_store_with_space(is_only_target, slots, waits):
+    cell = CellWithStore(STORE_FAILS, slots)
+    if is_only_target:
+        cell.expire_node_lease(N2)
+        cell.execute(commands.Drain(N2))
+    cell.drain()
+    assert bool(cell.get_group("a", blocks=2).reason) is not waits
+
+
+def test_drain_waits_while_its_failed_moves_fill_the_store():
+    cell = CellWithStore({})
+    cell.drain(500)
+    failed = list(cell.state.copies_at[STORE])
+    for copy in failed:
+        cell.report_copy_failed(copy)
+    cell.advance(2_000)
+    assert (cell.has_evicted(), cell.ask(timeout_ms=0).wait_causes) == (
+        False,
+        ("is freeing space",),
+    )
+    for copy in failed:
+        cell.report_freed(copy)
+    cell.advance(1_000)
+    assert (cell.has_evicted(), cell.list_targets()) == (False, [STORE])

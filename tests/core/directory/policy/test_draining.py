@@ -266,6 +266,29 @@ def test_drain_prefers_a_reachable_node_below_its_watermark(
     assert d.incoming() == ({"a": target} if target else {})
 
 
+@pytest.mark.parametrize(("used", "moves"), [(0, 6), (7, 5), (9, 4)])
+def test_only_moves_to_a_store_are_limited_by_its_window(used: int, moves: int) -> None:
+    d = StagedDirectory(capacity=10, stores=10, high=800, spill=False)
+    d.fill("abcdef")
+    for number in range(used):
+        d.add(str(number), N2)
+    drain(d)
+    assert len(d.incoming()) == moves
+
+
+@pytest.mark.parametrize(("limit_ms", "is_kept"), [(1, True), (0, False)])
+def test_promised_copy_awaits_a_recovering_node_until_the_limit(
+    limit_ms: int, is_kept: bool
+) -> None:
+    d = StagedDirectory(N1, N2, N3, absent_limit_ms=limit_ms)
+    d.add("a", N2, N1, copies=2)
+    d.add("x", N3, slots=d.state.nodes[N3].capacity)
+    d.change_link(N3, ready=False)
+    drain(d)
+    assert (d.nodes_of("a", REPLICA) == [N1]) is is_kept
+    assert d.state.drains.awaited_nodes == {N1: (N3,)}
+
+
 def test_drained_group_follows_its_parent() -> None:
     d = StagedDirectory(N1, N2, N3)
     d.add("a", parent=d.add("p", N3))

@@ -126,6 +126,15 @@ def test_transfer_window_adapts_to_latency(
     assert ctx.state.loader.transfer_windows == {N1: after}
 
 
+@pytest.mark.parametrize(("took_ms", "after"), [(2_499, 41), (5_000, 40), (5_001, 35)])
+def test_draining_node_may_have_slower_transfers(took_ms: int, after: int) -> None:
+    d = StagedDirectory(drain_moves_max=40)
+    d.change_node(N1, draining=True)
+    d.state.loader.resize_window(N1, 50)
+    capacity.adapt_transfer_window(d.context(), N1, took_ms)
+    assert d.state.loader.transfer_windows == {N1: after}
+
+
 def test_candidates_are_ordered_by_preference_fill_and_name() -> None:
     d = StagedDirectory(N4, N3, N2, N1, capacity=2_000)
     d.change_node(N4, capacity=4_000)
