@@ -3,9 +3,10 @@
 import pytest
 
 from pinfold.core.directory.handlers import sessions
+from pinfold.core.directory.policy import drain_waits
 from pinfold.core.directory.recovery import rollback
 from pinfold.core.node import io, registration
-from pinfold.verify.simulator import simulate
+from pinfold.verify.simulator import directory_walk, episodes, simulate
 from pinfold.verify.simulator.directory_walk import DirectoryWalk
 from pinfold.verify.simulator.node_walk import NodeWalk
 from tests.support.state_parts import read_all_fields
@@ -68,4 +69,17 @@ def test_walk_finds_a_missing_check_that_the_run_does_not(monkeypatch, walk, mod
             break
     assert "if these events came next, at the last one" in outcome.what
     monkeypatch.setattr(walk, "run", lambda _: None)
+    assert run_swarm(seed).verdict == "fine"
+
+
+@pytest.mark.slow
+def test_model_sees_an_eviction_beside_a_failing_store(monkeypatch):
+    monkeypatch.setattr(directory_walk, "EPISODES", (episodes.drain_beside_failing_store,))
+    with monkeypatch.context() as patch:
+        patch.setattr(drain_waits, "_find_hindered_stores", lambda *_: {})
+        for seed in range(20):
+            outcome = run_swarm(seed)
+            if outcome.verdict != "fine":
+                break
+    assert "DRAIN-1: a drain evicts beside a store that may recover" in outcome.what
     assert run_swarm(seed).verdict == "fine"

@@ -174,6 +174,8 @@ def _compare_with_model(step: Step, model: Reference, is_overdue: bool) -> None:
             step.cut_off,
         )
     elif isinstance(event, commands.Query | commands.SessionCall):
+        if type(event) is commands.Await and event.left_ms > 0:
+            model.note_hurry(event.node)
         answer = find_own_answer(step)
         check_call(model, step.tenant, SessionId(0), event, answer, view, cut_off=step.cut_off)
     else:

@@ -96,6 +96,7 @@ class Reference(ModelState):
             host = host._replace(
                 is_draining=previous.is_draining,
                 draining_since=previous.draining_since,
+                is_hurried=previous.is_hurried,
                 has_runs=previous.has_runs,
             )
         self.hosts[node.node] = host
@@ -107,6 +108,11 @@ class Reference(ModelState):
     def note_flush(self, node: NodeName) -> None:
         """Note that a stopping node has asked for space, which justifies evictions there."""
         self.update_host(node, is_flushing=True)
+
+    def note_hurry(self, node: NodeName) -> None:
+        """Note that a caller has little time for a node's drain, which justifies evictions."""
+        if node in self.hosts:
+            self.update_host(node, is_hurried=True)
 
     def note_refused_copy(self, node: NodeName) -> None:
         """Note that a node had no space for a copy, which may justify a drain's evictions."""
@@ -172,7 +178,7 @@ class Reference(ModelState):
         elif node in self.hosts:
             is_retired = request.on and not self.view.is_alive(node)
             if request.on and not self.is_draining(node):
-                self.update_host(node, draining_since=self.view.now)
+                self.update_host(node, draining_since=self.view.now, is_hurried=False)
             self.update_host(node, is_draining=request.on, is_retired=is_retired)
 
     def _record_limits(self, request: commands.SetLimits, answer: answers.LimitsSet) -> None:

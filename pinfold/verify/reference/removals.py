@@ -9,8 +9,9 @@ from typing import Final
 
 from pinfold.core import commands
 from pinfold.core.answers import CopyLine, Described
-from pinfold.core.ids import FREEING, REPLICA, RETIRING, GroupId, HoldKind, Reason
-from pinfold.verify.reference.capacity import find_spare_node, fits, is_under_pressure
+from pinfold.core.ids import FREEING, REPLICA, RETIRING, GroupId, HoldKind, NodeName, Reason
+from pinfold.core.reports import Part
+from pinfold.verify.reference.capacity import find_spare_node, fits, has_space, is_under_pressure
 from pinfold.verify.reference.state import ModelState
 from pinfold.verify.reference.view import (
     READABLE_ROLES,
@@ -63,6 +64,7 @@ def check_drain_evicts_as_last_resort(model: ModelState, old: Described, view: V
     """DRAIN-1: a drain evicts only its node's groups, and none that another node has space for."""
     require(_may_drain_evict(model, old, view), "DRAIN-1", "a drain evicts a group that fits")
     check_drain_waits_for_missing_nodes(model, old, view)
+    check_drain_waits_for_failing_stores(model, old, view)
 
 
 def check_drain_waits_for_missing_nodes(model: ModelState, old: Described, view: View) -> None:
@@ -80,6 +82,36 @@ def check_drain_waits_for_missing_nodes(model: ModelState, old: Described, view:
         require(not is_awaited, "DRAIN-1", f"a drain does not wait for {name}")
 
 
+def check_drain_waits_for_failing_stores(model: ModelState, old: Described, view: View) -> None:
+    """DRAIN-1: a drain gives up no group while a shared store with space may still recover."""
+    sources = [copy.node for copy in old.copies if model.is_draining(copy.node)]
+    must_wait = all(_must_wait_for_store(model, source, view) for source in sources)
+    require(not must_wait, "DRAIN-1", "a drain evicts beside a store that may recover")
+
+
+def _must_wait_for_store(model: ModelState, source: NodeName, view: View) -> bool:
+    host = model.hosts[source]
+    if host.is_hurried or view.now >= host.draining_since + model.settings.absent_limit_ms:
+        return False
+    # A drain may evict one group so that a larger one fits elsewhere.
+    slots = max(group.spec.slots for group in model.view.groups.values())
+    return any(
+        all(
+            _is_failing_with_space(model, source, store, slots, each) for each in (model.view, view)
+        )
+        for store in host.stores
+    )
+
+
+def _is_failing_with_space(
+    model: ModelState, source: NodeName, store: NodeName, slots: int, view: View
+) -> bool:
+    if source not in view.locations or store not in view.locations:
+        return False
+    symptoms = [(each.part, each.subject) for each in view.locations[source].symptoms]
+    return (Part.STORE, store) in symptoms and has_space(model, view.locations[store], slots)
+
+
 def check_unrequested_deferral(model: ModelState, key: GroupId, view: View) -> None:
     """EVICT-1: apart from a command or a purge, only a drain marks a held group for eviction."""
     old = model.view.groups.get(key)
@@ -93,14 +125,16 @@ def check_eviction_has_cause(model: ModelState, old: Described, view: View) -> N
     The causes are the group's TTL, a put that replaces its unreadable data, a gap in its spilled
     chain, a drain, and a limit of its location or its tenant.
     """
-    has_cause = (
+    has_other_cause = (
         _is_expired(model, old, view.now)
         or _is_replaced_by_put(model, old)
         or _is_spilled_behind_gap(model, old)
-        or any(model.is_draining(copy.node) for copy in old.copies)
         or any(is_under_pressure(model, old.spec, copy.node, view) for copy in old.copies)
     )
-    require(has_cause, "EVICT-1", f"{old.spec.key.prefix} is evicted without a cause")
+    if not has_other_cause:
+        is_drained = any(model.is_draining(copy.node) for copy in old.copies)
+        require(is_drained, "EVICT-1", f"{old.spec.key.prefix} is evicted without a cause")
+        check_drain_waits_for_failing_stores(model, old, view)
 
 
 def _is_superseded(model: ModelState, old: Described, view: View) -> bool:

@@ -85,6 +85,8 @@ class Host(NamedTuple):
     has_refused_drain: bool = False
     """Whether it has reported no space for a copy during a drain."""
     draining_since: int = 0
+    is_hurried: bool = False
+    """Whether a caller has reported that it cannot wait long for the drain."""
 
 
 class AwaitedCopy(NamedTuple):

@@ -303,6 +303,29 @@ def put_under_pressure(walk: Walker) -> None:
         finish_work(walk, spec.group)
 
 
+def drain_beside_failing_store(walk: Walker) -> None:
+    """Drain a node while the other nodes are full, and have more valuable groups."""
+    holders = [node for node in walk.list_live_nodes() if walk.list_copies(node.name)]
+    if not (walk.config.stores and holders):
+        return
+    session = walk.pick_session()
+    source = min(holders, key=lambda node: walk.state.used[node.name])
+    for node in [each for each in walk.list_live_nodes() if each.name != source.name]:
+        keys = tuple([group.id for group, _ in walk.list_copies(node.name)])
+        walk.step(commands.Locate(PROBE, walk.token, keys, prefix=False))
+        # With one free slot, the node is below its high watermark until it takes a group.
+        usable = walk.state.used[node.name] + 1 if keys else 0
+        withheld = max(0, node.capacity - usable)
+        tiers = (reports.TierFill(Tier.DRAM, node.capacity, quarantined=withheld),)
+        walk.step(reports.Heartbeat(*walk.stamp(node), tiers))
+    symptoms = (reports.Symptom(reports.Part.STORE, STORE, ""),)
+    walk.step(reports.Heartbeat(*walk.stamp(source), symptoms=symptoms))
+    walk.send(session, commands.Drain(source.name))
+    walk.step(Tick())
+    if walk.rng.flip_coin():
+        walk.send(session, commands.Drain(source.name, on=False))
+
+
 def reach_limits(walk: Walker) -> None:
     """Make requests that are exactly at a documented limit, or just beyond it."""
     config = walk.config
@@ -356,4 +379,5 @@ def restart_during_cleanup(walk: Walker) -> None:
 EPISODES: Final = (
     *(share_prefix_pins, load_from_store, disturb_move, put_under_pressure) * 2,
     *(purge_held_group, reach_limits, restart_during_cleanup, look_up_behind_broken_links),
+    drain_beside_failing_store,
 )
