@@ -18,8 +18,8 @@ class Drains(Part):
     """The progress of moving all copies off the draining nodes."""
 
     futile_visits: dict[NodeName, int] = soft(dict)
-    """Per draining node, how many of its copies the drain has examined since any record, hold or
-    node last changed. The drain pauses once it has examined them all.
+    """Per draining node, how many of its copies the drain has examined since it last resumed.
+    The drain pauses once it has examined them all.
     """
     drain_after: dict[NodeName, CopyId] = soft(dict)
     """Per draining node, the last copy that the drain has examined."""
@@ -45,8 +45,20 @@ class Drains(Part):
     """
 
     def resume(self) -> None:
-        """Examine each copy again, because a record, hold or node has changed."""
+        """Examine each copy again, because a node or a caller's time limit has changed."""
         self.futile_visits.clear()
+
+    def on_groups_changed(self) -> None:
+        """Resume the drains after a change of a record or hold, unless they wait for a target.
+
+        Those resume with the next repair pass. They would otherwise rescan after each put.
+        """
+        if self.futile_visits:
+            self.futile_visits = {
+                node: visits
+                for node, visits in self.futile_visits.items()
+                if node in self.without_target
+            }
 
     def restart(self, node: NodeName) -> None:
         """Discard the progress of a node's drain, and try all targets again."""
@@ -57,6 +69,7 @@ class Drains(Part):
         self._end_wait(node)
 
     def on_group_transferred(self, source: NodeName, target: NodeName) -> None:
+        self.futile_visits.pop(source, None)
         if target in self.awaited_nodes.get(source, ()):
             self._end_wait(source)
 

@@ -3,6 +3,7 @@
 import pytest
 
 from pinfold.core import commands, reports
+from pinfold.core.directory.policy import draining
 from pinfold.core.ids import NodeName, State
 from pinfold.core.reports import Part, Symptom
 from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness
@@ -249,3 +250,36 @@ def test_drain_waits_while_its_failed_moves_fill_the_store():
         cell.report_freed(copy)
     cell.advance(1_000)
     assert (cell.has_evicted(), cell.list_targets()) == (False, [STORE])
+
+
+def start_waiting_drain_of_promised_copies():
+    """n1 and n2 have the copies of three groups, and n3 is down."""
+    world = DirectoryHarness(N1, N2, N3)
+    world.expire_node_lease(N3)
+    for name in "abc":
+        world.put(name, N1)
+        world.add_replica(name, N2)
+        world.execute(commands.Replicate(world.get_group(name).id, NodeName(""), copies=2))
+    world.put("single", N1)
+    world.execute(commands.Drain(N1))
+    world.advance(1_000)
+    assert world.send_request(commands.Await(CLIENT, "w", "drained", node=N1)).missing_nodes
+    return world
+
+
+def test_waiting_drain_does_not_rescan_after_each_put(monkeypatch):
+    world = start_waiting_drain_of_promised_copies()
+    visits = []
+    monkeypatch.setattr(draining, "_needs_target", lambda *_: not visits.append(1))
+    world.put("new", N2)
+    world.execute(commands.Unpin(world.pin("new")))
+    world.tick()
+    assert not visits
+    world.advance(1_000)
+    assert visits
+
+
+def test_waiting_drain_continues_once_one_of_its_moves_ends():
+    world = start_waiting_drain_of_promised_copies()
+    world.report_copy_done(world.get_group("single").target)
+    assert draining.has_drain_work(world.state, world.config, world.state.nodes[N1])
