@@ -43,6 +43,10 @@ class Drains(Part):
     """Per node or store that a drain has just chosen as a target, the draining node. Evictions for
     space there count for that drain, until the target has reached its low watermark.
     """
+    quota_evicting_for: dict[str, NodeName] = statistic(dict)
+    """Per tenant that a drain has just taken above its quota's watermark, the draining node.
+    Evictions for that quota count for that drain, until the tenant is back below it.
+    """
 
     def resume(self) -> None:
         """Examine each copy again, because a node or a caller's time limit has changed."""
@@ -86,6 +90,12 @@ class Drains(Part):
     def on_target_chosen(self, node: NodeName, target: NodeName) -> None:
         self.evicting_for[target] = node
 
+    def on_quota_filled(self, node: NodeName, tenant: str) -> None:
+        self.quota_evicting_for[tenant] = node
+
+    def on_quota_eviction_ended(self, tenant: str) -> None:
+        self.quota_evicting_for.pop(tenant, None)
+
     def on_eviction_pass_ended(self, unfinished: Mapping[NodeName, bool]) -> None:
         """Keep counting only at the targets that will evict another batch at once."""
         self.evicting_for = {
@@ -100,6 +110,9 @@ class Drains(Part):
         self.started_drains.pop(node, None)
         self.evicting_for = {
             target: source for target, source in self.evicting_for.items() if source != node
+        }
+        self.quota_evicting_for = {
+            tenant: source for tenant, source in self.quota_evicting_for.items() if source != node
         }
 
     def avoid_target(self, group: GroupId, target: NodeName) -> None:

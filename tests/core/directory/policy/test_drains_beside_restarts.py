@@ -9,7 +9,7 @@ from pinfold.core import commands
 from pinfold.core.client import calls
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import DirectoryConfig
-from pinfold.core.ids import Key, Layout, Peer, Tier, group_id
+from pinfold.core.ids import SLOT_BYTES, Key, Layout, Peer, Tier, group_id
 from pinfold.core.node.state import TierRoom
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 
@@ -224,3 +224,40 @@ def test_count_is_incomplete_after_a_failover_until_the_next_drain():
     cluster.start_drain()
     result = ask_for_result(cluster)
     assert (result.evicted_groups, result.is_count_complete) == (0, True)
+
+
+def make_cluster_at_quota(quota_slots, copies):
+    """Return a cluster with plenty of space, whose tenant has filled its quota."""
+    cluster = Cluster(Case({"n1": 400, "n2": 400}, blocks=1_000, fill=0, outage_ms=0))
+    cluster.case = evolve(cluster.case, blocks=1)
+    cluster.call(CLIENT, calls.Do(commands.SetLimits("t", quota_bytes=quota_slots * SLOT_BYTES)))
+    for _ in range(quota_slots // copies):
+        cluster.put("n1", copies=copies)
+    cluster.case.slots["n3"] = 400
+    cluster.start_node("n3")
+    cluster.advance(12_000)
+    return cluster
+
+
+@pytest.mark.parametrize("quota_slots", [20, 21, 120])
+def test_drain_counts_the_evictions_for_a_quota(quota_slots):
+    cluster = make_cluster_at_quota(quota_slots, copies=2)
+    before = cluster.find_hits()
+    cluster.start_drain()
+    result = ask_for_result(cluster)
+    cluster.advance(2_000)
+    assert result.evicted_groups == len(before - cluster.find_hits()) > 0
+    for _ in range(quota_slots // 4):
+        cluster.put("n2", copies=2)
+    assert ask_for_result(cluster).evicted_groups == result.evicted_groups
+
+
+def test_drain_counts_the_evictions_for_a_pinned_source():
+    cluster = make_cluster_at_quota(20, copies=1)
+    before = cluster.find_hits()
+    pins = [cluster.call(CLIENT, calls.Do(commands.Pin(each))) for each in cluster.groups[-3:]]
+    cluster.start_drain()
+    cluster.advance(2_000)
+    for pin in pins:
+        cluster.call(CLIENT, calls.Do(commands.Unpin(pin.value.hold)))
+    assert ask_for_result(cluster).evicted_groups == len(before - cluster.find_hits()) > 0
