@@ -188,6 +188,7 @@ def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
 
 
 def test_wait_for_drain_reveals_nothing_about_a_foreign_group(world: TwoTenants) -> None:
+    world.execute(commands.Drain(N2))
     wait = commands.Await(TENANT_CLIENT, "q", "drained", group_id_of("A"), node=N2)
     answer = world.send_as_tenant("x", wait)
     assert (answer.outcome, answer.state, answer.epoch) == ("drained", -1, 0)

@@ -60,6 +60,7 @@ def test_completed_write_notifies_each_waiter_once(world: DirectoryHarness) -> N
 def test_await_drained_completes_when_last_copy_is_freed(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.execute(commands.Evict(group_id_of("A")))
+    world.execute(commands.Drain(N1))
     world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=1_000))
     assert list_long_poll_responses(world) == []
     world.report_freed(copy)
@@ -116,6 +117,7 @@ def test_loads_leave_an_eighth_of_the_waiters(want: str, waiters: int, refused: 
 def test_repeated_await_replaces_its_waiter() -> None:
     d = StagedDirectory(wait_ms_max=50)
     a = d.add("a")
+    d.change_node(N1, draining=True)
     ctx = d.context()
     queries.handle_await(ctx, Await(CLIENT, "q", "drained", node=N1, timeout_ms=51))
     assert (list(d.state.waits.waiters_on), d.state.alarm_at) == ([N1], NOW + 50)
@@ -178,6 +180,7 @@ def test_waiters_expire_with_their_last_outcome() -> None:
     d.state.purges = dict.fromkeys("pq", Purged("t", ""))
     d.state.purger.purge_passes = dict.fromkeys("pq", (GroupId(b""), False))
     d.change_link(N2, ready=False)
+    d.change_node(N1, draining=True)
     ctx = d.context()
     for token, want, node, timeout_ms in (
         ("1", "purged", "p", 5),
