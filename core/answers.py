@@ -423,7 +423,7 @@ class Awaited:
     epoch: int
     reason: Reason
     waiting_for: str = added_field("")
-    """After a timeout, what still blocks a purge, or the nodes that a drain waits for."""
+    """After a timeout, what still blocks a purge, or the targets or hold that a drain waits for."""
     run: GroupId = added_field(NO_RUN)
     relay: Peer = added_field(Peer(""))
     """For `"relayed"`, the address of the node that serves reads of the shared store's copy."""
@@ -441,6 +441,8 @@ class Awaited:
     """False if `evicted_groups` omits the time before a directory's restart or failover."""
     awaits_store: bool = added_field(False)
     """For a drain, whether the first of `missing_nodes` is a shared store."""
+    copies_left: int = added_field(-1)
+    """After a drain's timeout, the copies on its node. An older directory gives -1."""
 
 
 @define
@@ -552,6 +554,8 @@ class NodeLine:
     """Why each of `awaited_nodes` takes no group. An older directory gives none."""
     awaits_store: bool = added_field(False)
     """Whether the first of `awaited_nodes` is a shared store."""
+    blocking_hold: str = added_field("")
+    """A pin or ref that this node's drain waits for. A tenant's access key gets no text."""
 
     @property
     def is_retired(self) -> bool:

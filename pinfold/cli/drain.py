@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import click
 
@@ -83,10 +85,14 @@ def run_drain_command(
         if not (off or forget):
             _warn_of_lost_groups(conn, name)
         result = None
-        if stall:
-            result = _wait_while_drain_advances(cli, conn, name, accepted.copies, started_ms, stall)
-        elif wait and not off and not forget:
-            result = _wait_for_drain(cli, conn, name)
+        with _explain_forgotten_drain(name):
+            if stall:
+                left = accepted.copies
+                result = _wait_while_drain_advances(cli, conn, name, left, started_ms, stall)
+            elif wait and forget:
+                _wait_until_forgotten(cli, conn, name)
+            elif wait and not off:
+                result = _wait_for_drain(cli, conn, name)
     outcome = outcome if result is None else result.outcome
     document = {"node": node, "outcome": outcome, "copies": accepted.copies}
     summary = f"{node} {outcome}, {accepted.copies} copies at the start"
@@ -131,26 +137,55 @@ def _fetch_node_lines(conn: CliConnection, node: NodeName) -> list[answers.NodeL
     return find_node_lines(conn.fetch_status(), node)
 
 
+@contextmanager
+def _explain_forgotten_drain(node: NodeName) -> Iterator[None]:
+    """Wrap a wait. A directory with in-memory metadata knows no node just after its restart."""
+    try:
+        yield
+    except CallFailed as failed:
+        if failed.refusal.reason != "UnknownNode":
+            raise
+        message = f"the directory has forgotten {node} and its drain: repeat it if the node runs"
+        raise make_refusal("NodeNotReady", message) from None
+
+
+def _describe_progress(node: NodeName, copies: int, last: answers.Awaited | None) -> str:
+    progress = f"{node} is still draining: {copies} copies are left"
+    if last is not None and (wait := describe_drain_wait(last)):
+        return f"{progress}. It {wait}"
+    return progress
+
+
 @explain_lost_contact("drain")
 def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> answers.Awaited:
     def format_progress(last: answers.Awaited) -> str:
-        if wait := describe_drain_wait(last):
-            return f"{node} is still draining, and {wait}"
         try:
             lines = _fetch_node_lines(conn, node)
         except CallFailed as failed:
             if failed.refusal.reason != "Forbidden":
                 raise
-            return f"{node} is still draining"  # a node's key may not use `status`
-        progress = f"{node} is still draining: {sum(line.copies for line in lines)} copies are left"
+            # A node's key may not use `status`.
+            wait = describe_drain_wait(last)
+            return f"{node} is still draining" + (wait and f", and {wait}")
         if lines and not any(line.copies for line in lines):
             return f"{node} is still draining: it has yet to report that its files are deleted"
+        progress = _describe_progress(node, sum(line.copies for line in lines), last)
         if all(line.alive for line in lines):
             return progress
         return f"{progress}. It is unreachable: start it, or pass --forget"
 
     query = commands.Await(conn.config.client, "", "drained", node=node)
     return wait_with_progress(cli, conn, query, format_progress)
+
+
+@explain_lost_contact("drain")
+def _wait_until_forgotten(cli: CliContext, conn: CliConnection, node: NodeName) -> None:
+    query = commands.Await(conn.config.client, "", "drained", node=node)
+    try:
+        wait_with_progress(cli, conn, query, lambda _: f"{node} still has copies on record")
+    except CallFailed as failed:
+        if failed.refusal.reason != "UnknownNode":
+            raise
 
 
 @explain_lost_contact("drain")
@@ -170,7 +205,7 @@ def _wait_while_drain_advances(
             if awaited.outcome != "timeout":
                 return awaited
             last = awaited
-            copies = _count_copies_left(conn, node, step_ms)
+            copies = _count_copies_left(conn, node, awaited, step_ms)
             if copies < left:
                 left = copies
                 stalled_ms = monotonic_ms() + stall_ms
@@ -178,14 +213,15 @@ def _wait_while_drain_advances(
             if failed.refusal.reason not in NO_RESPONSE:
                 raise
             time.sleep(POLL_MS / 1_000)
-    message = f"{node} is still draining: {left} copies are left"
-    if last is not None and (wait := describe_drain_wait(last)):
-        message += f". It {wait}"
-    raise make_refusal("NodeNotReady", message)
+    raise make_refusal("NodeNotReady", _describe_progress(node, left, last))
 
 
-def _count_copies_left(conn: CliConnection, node: NodeName, timeout_ms: int) -> int:
-    """Repeat the drain command, whose response has the count. A node's key may not use `status`."""
+def _count_copies_left(
+    conn: CliConnection, node: NodeName, last: answers.Awaited, timeout_ms: int
+) -> int:
+    if last.copies_left >= 0:
+        return last.copies_left
+    # A directory of 0.11 gives the count only for a repeated command. A node's key has no `status`.
     return _request_drain(conn, commands.Drain(node), 0, timeout_ms).copies
 
 

@@ -123,9 +123,14 @@ def describe_purge_wait(purge: PendingPurge | Awaited) -> str:
 
 def describe_drain_wait(wait: NodeLine | Awaited) -> str:
     """Return what a drain waits for, with the first target's cause and the remedy, or ""."""
-    targets = wait.awaited_nodes if isinstance(wait, NodeLine) else wait.missing_nodes
+    if isinstance(wait, NodeLine):
+        targets = wait.awaited_nodes
+        hold = wait.blocking_hold
+    else:
+        targets = wait.missing_nodes
+        hold = wait.waiting_for
     if not targets:
-        return ""
+        return hold and f"waits for the release of {hold}"
     first, *others = targets
     # An older directory names only nodes that are down.
     cause = wait.wait_causes[0] if wait.wait_causes else "is down"

@@ -376,6 +376,8 @@ def test_cli_drain_empties_a_node_and_shows_in_status(
 
     unfinished = wait_until(try_draining, "the directory responds in time")
     assert (unfinished.code, "n1 is still draining" in unfinished.err) == (1, True)
+    wait_until(lambda: "its drain waits for the release of a pin of session" in cli("status").out)
+    wait_until(lambda: (result := try_draining()) and "session 'stays'" in result.err)
     timeout_s = 2
 
     def release_after_the_timeout() -> None:

@@ -19,6 +19,7 @@ import yaml
 import pinfold
 from pinfold.cli import drain as drain_module
 from pinfold.cli.calls import CliConnection
+from pinfold.core import commands
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
 from pinfold.testing import ChaosCluster, ClusterOptions
@@ -250,13 +251,14 @@ def test_drain_waits_only_while_it_advances(
         polls = []
         count = drain_module._count_copies_left
 
-        def release_one_and_count(conn: CliConnection, node: Any, _timeout_ms: int) -> Any:
+        def release_one_and_count(conn: CliConnection, node: Any, *_: Any) -> Any:
             """Each poll takes 20 s of the command's clock. The last pin is never released."""
             polls.append(20_000)
             if len(holds) > 1:
                 cache.unpin_cache(holds.pop())
                 wait_until(lambda: cache.status().nodes[0].copies == len(holds), "it is evicted")
-            return count(conn, node, 0)
+            query = commands.Await("", "", "drained", node=node, timeout_ms=1)
+            return count(conn, node, conn.send_query(query), 0)
 
         drain = make_cli_runner(
             capfd,

@@ -9,6 +9,7 @@ import pytest
 
 import pinfold
 from pinfold.cli.calls import CliConnection
+from pinfold.core import commands
 from pinfold.metrics import METRICS
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.live_folders import read_files
@@ -229,3 +230,28 @@ def test_accepted_command_never_claims_to_have_had_no_effect(capfd, monkeypatch)
             error = cli(*command, code=3).err
             assert "was accepted" in error
             assert "no effect" not in error
+
+
+@pytest.mark.parametrize(("cause", "flags"), [("cancelled", ["--stall=10m"]), ("forgotten", [])])
+def test_wait_fails_once_its_drain_has_ended(capfd, monkeypatch, cause, flags):
+    send_query = CliConnection.send_query
+    endings = [cause]
+
+    def end_drain_and_ask(conn, query, timeout_ms=0):
+        if isinstance(query, commands.Await) and endings:
+            if endings.pop() == "cancelled":
+                cache.drain("n1", on=False)
+            else:
+                cluster.kill("n1")  # so that it does not register again
+                cluster.kill("directory")
+                cluster.restart("directory")
+        return send_query(conn, query, timeout_ms)
+
+    monkeypatch.setattr(CliConnection, "send_query", end_drain_and_ask)
+    with (
+        make_pair_without_a_store({"directory.store": "memory"}) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
+        cache.put_cache(key, [b"KV"], node="n1", keep_pin=True)
+        assert cause in make_site_cli(capfd, cluster)("drain", "n1", "--wait", *flags, code=1).err

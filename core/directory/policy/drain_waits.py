@@ -6,12 +6,14 @@ Such a target is *hindered* if it is undrained and cannot take a group now, but 
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.records import absence, capacity, health, stranded
-from pinfold.core.directory.state import DirectoryState, Group, Node
-from pinfold.core.ids import FREEING, SLOT_BYTES, NodeName
+from pinfold.core.directory.records import absence, capacity, health, holds, stranded
+from pinfold.core.directory.records.transitions import is_readable
+from pinfold.core.directory.state import DirectoryState, Group, Hold, Node
+from pinfold.core.ids import FREEING, SLOT_BYTES, CopyId, GroupId, NodeName
 from pinfold.core.reports import Part
 
 RESERVED_MS: Final = 60_000
@@ -167,3 +169,30 @@ def describe_awaited_targets(ctx: StepContext, name: NodeName) -> dict[NodeName,
     awaited = [each for each in drains.awaited_nodes[name] if each in causes]
     awaited.sort(key=lambda each: (not capacity.is_shared_store(ctx, each), each))
     return {each: causes[each] for each in awaited}
+
+
+def describe_blocking_hold(ctx: StepContext, name: NodeName) -> str:
+    """Describe a hold that keeps one of the oldest copies on a draining node, or return ""."""
+    state = ctx.state
+    copies = state.copies_at.get(name, {}) if state.nodes[name].draining else {}
+    for copy_id, group_id in islice(copies.items(), ctx.config.housekeeping_items):
+        if hold := _find_blocking_hold(ctx, state.groups[group_id], copy_id):
+            session = repr(hold.name) if hold.name else hold.id.session
+            request = f", request {hold.request!r}," if hold.request else ""
+            kind = hold.kind.name.lower()
+            return f"a {kind} of session {session}{request} on group {group_id.hex()}"
+    return ""
+
+
+def _find_blocking_hold(ctx: StepContext, group: Group, copy_id: CopyId) -> Hold | None:
+    """A readable copy moves despite its holds. Any hold on a group delays its eviction."""
+    copies = ctx.state.copies[group.id]
+    targets: list[CopyId | GroupId]
+    if group.leaving:
+        targets = [group.id, *[copy.id for copy in copies]]
+    else:
+        targets = [copy.id for copy in copies if copy.id == copy_id and not is_readable(copy)]
+    for target in targets:
+        if target in ctx.state.holders:
+            return holds.find_hold(ctx, ctx.pick_hold_id_to_cite_in_refusal(target))
+    return None

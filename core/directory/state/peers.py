@@ -175,6 +175,8 @@ class Waiter:
     due: int
     gives_up_at: int = 0
     """The time at which the client stops repeating the request, or 0 if that is unknown."""
+    may_see_holds: bool = False
+    """Whether the response to a wait for a drain may name the holds of any tenant."""
 
 
 @define

@@ -27,7 +27,7 @@ TRANSIENT = (
     "Overloaded",
     "NotSealed",
 )
-LASTING_CHECKS = ("sessions_max", "client_sessions_max", "enough_nodes", "runs")
+LASTING_CHECKS = ("sessions_max", "client_sessions_max", "enough_nodes", "runs", "drain_continues")
 """The failed checks that a retry alone cannot pass, although their reason is transient."""
 
 

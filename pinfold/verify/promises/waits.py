@@ -34,6 +34,8 @@ from pinfold.verify.promises.step import Step, on_part, on_query, on_step
 LOAD_SHARE = 7 / 8
 """The share of `waiters_max` that waits for loads may take."""
 WITHOUT_GROUP = ("drained", "purged")
+REFUSED = "refused"
+"""How a wait ends if its drain cannot finish. No `Awaited` has this outcome."""
 
 
 class EndedWait(NamedTuple):
@@ -107,7 +109,7 @@ def check_fulfilled_wait_ends(step: Step) -> None:
 def check_wait_ends_with_true_outcome(step: Step) -> None:
     """WAIT-1: a wait reports the outcome that holds, and a timeout only if none does in time."""
     for wait in _iter_ended_waits(step):
-        if _is_overtaken(step, wait):
+        if _is_overtaken(step, wait.is_due):
             continue
         told = wait.answer.outcome
         outcome = "gone" if wait.is_foreign else _find_outcome(step.after, wait.waiter)
@@ -118,6 +120,17 @@ def check_wait_ends_with_true_outcome(step: Step) -> None:
         elif told == "loaded":
             is_local = any(not copy.store for copy in _list_sources(step.after, wait.waiter))
             require(is_local, "WAIT-1", "a load ends without a copy on a node")
+
+
+@on_step()
+def check_pending_wait_is_refused_for_cause(step: Step) -> None:
+    """WAIT-1: a wait that was accepted is refused only if its drain cannot finish."""
+    if not step.before.waits.waiters or type(step.event) is commands.Await:
+        return
+    for key, answer in _map_answers(step).items():
+        if type(answer) is answers.Refused and (waiter := step.before.waits.waiters.get(key)):
+            if not _is_overtaken(step, waiter.due <= step.now):
+                require(_find_outcome(step.after, waiter) == REFUSED, "WAIT-1", "{}", answer)
 
 
 @on_query(answers.Awaited)
@@ -165,8 +178,12 @@ def check_wait_describes_its_subject(step: Step) -> None:
         require(answer.group == wait.waiter.group, "WAIT-1", "a wait ends with another group")
         is_blocked_purge = wait.waiter.want == "purged" and answer.outcome == "timeout"
         is_blocked = is_blocked_purge or (answer.outcome == "timeout" and answer.missing_nodes)
-        require(bool(answer.waiting_for) == bool(is_blocked), "WAIT-1", "{}", answer)
-        if answer.outcome == "timeout" or _is_overtaken(step, wait):
+        may_name_hold = (wait.waiter.want, answer.outcome) == ("drained", "timeout")
+        may_name_hold &= bool(step.before.holders or step.after.holders)
+        is_described = bool(answer.waiting_for)
+        require(is_described or not is_blocked, "WAIT-1", "{} names no cause", answer)
+        require(is_blocked or may_name_hold or not is_described, "WAIT-1", "{}", answer)
+        if answer.outcome == "timeout" or _is_overtaken(step, wait.is_due):
             continue
         group = None if wait.is_foreign else _find_group(step.after, wait.waiter)
         if group:
@@ -210,10 +227,10 @@ def _iter_ended_waits(step: Step) -> Iterator[EndedWait]:
             yield EndedWait(waiter, answer, waiter.due <= step.now, is_foreign=False)
 
 
-def _is_overtaken(step: Step, wait: EndedWait) -> bool:
+def _is_overtaken(step: Step, is_due: bool) -> bool:
     """Return whether a wait expired before commands that the same tick has resumed."""
     return (
-        wait.is_due
+        is_due
         and bool(step.before.admission.deferred)
         and step.before.progress != step.after.progress
     )
@@ -236,13 +253,22 @@ def _list_sources(state: DirectoryState, waiter: Waiter) -> list[Copy]:
 def _find_outcome(state: DirectoryState, waiter: Waiter) -> str:
     """Return how a wait must end in this state, or "" if the state does not decide it."""
     if waiter.want == "drained":
-        is_waiting = waiter.node in state.copies_at or _may_have_files(state, waiter.node)
-        return "" if is_waiting else "drained"
+        return _find_drain_outcome(state, waiter.node)
     if waiter.want == "purged":
         purge = state.purges.get(waiter.node)
         return "" if purge and not purge.gone else "purged"
     group = _find_group(state, waiter)
     return _find_group_outcome(state, waiter, group) if group else "gone"
+
+
+def _find_drain_outcome(state: DirectoryState, name: NodeName) -> str:
+    node = state.nodes.get(name)
+    if node and not node.draining:
+        return REFUSED
+    if name in state.copies_at or _may_have_files(state, name):
+        return ""
+    has_failed = node and not (node.alive or node.retired)
+    return REFUSED if has_failed else "drained"
 
 
 def _may_have_files(state: DirectoryState, name: NodeName) -> bool:

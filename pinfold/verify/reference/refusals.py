@@ -165,13 +165,16 @@ def refuse_list_groups(call: Call, query: commands.ListGroups) -> Causes:
 
 
 def refuse_await(call: Call, wait: commands.Await) -> Causes:
-    """REFUSE-2: a wait names a known condition, purge or node, and waiters are limited."""
+    """REFUSE-2: a wait names a known condition, purge or running drain, and waiters are limited."""
     if wait.want not in WAIT_CONDITIONS:
         yield must("BadRequest")
     if wait.want == "purged" and not call.model.is_purge_pending(wait.node):
         yield may("BadRequest")
     if wait.want == "drained":
         yield from refuse_unknown_node(call, wait.node)
+        line = call.view.locations.get(wait.node)
+        if line and not line.store and (not line.draining or (line.missing and not line.copies)):
+            yield must("NodeNotReady")
     if call.settings.waiters_max < AMPLE_WAITERS:
         yield may("Overloaded")
 

@@ -188,7 +188,15 @@ class Operators(Callers):
         """CALL-7: if a drain ends, the node's tiers have none of the copies that it served."""
         routes = self.auditor.locate(self.keys, prefix=False, touch=False).routes
         self.call(client, "drain", node)
-        if self.auditor.await_drained(node, timeout_ms=DETECTION_MS).outcome == "drained":
+        try:
+            outcome = self.auditor.await_drained(node, timeout_ms=DETECTION_MS).outcome
+        except CallFailed as failure:
+            # The drain's call may have failed, or its node.
+            require(
+                failure.refusal.check == "drain_continues", "CALL-7", f"a wait fails: {failure}"
+            )
+            return
+        if outcome == "drained":
             stored = {each.copy for each in self.cluster.list_stored(node)}
             left = stored.intersection(route.copy for route in routes)
             require(not left, "CALL-7", f"the drained node {node} has {len(left)} copies")

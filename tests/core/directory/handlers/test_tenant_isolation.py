@@ -187,6 +187,20 @@ def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
     )
 
 
+def test_drain_names_no_hold_to_a_tenant(world: TwoTenants) -> None:
+    world.put("held", N1)
+    world.pin("held")
+    for node in world.state.nodes:
+        world.execute(commands.Drain(node))
+    world.tick()
+    wait = commands.Await(TENANT_CLIENT, "q", "drained", node=N1)
+    status = commands.Status(TENANT_CLIENT, "s")
+    assert world.send_request(wait).waiting_for
+    assert not world.send_as_tenant("x", wait).waiting_for
+    assert world.send_request(status).nodes[0].blocking_hold
+    assert not world.send_as_tenant("x", status).nodes[0].blocking_hold
+
+
 def test_wait_for_drain_reveals_nothing_about_a_foreign_group(world: TwoTenants) -> None:
     world.execute(commands.Drain(N2))
     wait = commands.Await(TENANT_CLIENT, "q", "drained", group_id_of("A"), node=N2)

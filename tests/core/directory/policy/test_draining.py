@@ -171,6 +171,67 @@ def test_drain_keeps_last_readable_replica_until_owner_returns() -> None:
     assert world.role_of(replica) is Role.RETIRING
 
 
+def ask_for_drain(world: DirectoryHarness) -> Any:
+    return world.send_request(commands.Await(CLIENT, "q", "drained", node=N1))
+
+
+def find_refusals(world: DirectoryHarness) -> list[str]:
+    answers = [reply.message.answer for reply in world.ready.reply if type(reply.message) is Told]
+    return [answer.refusal.detail for answer in answers if isinstance(answer, Refused)]
+
+
+def test_wait_ends_when_its_drain_is_cancelled(world: DirectoryHarness) -> None:
+    world.put("A")
+    world.execute(commands.Drain(N1))
+    world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=60_000))
+    world.execute(commands.Drain(N1, on=False))
+    assert find_refusals(world) == [ask_for_drain(world).refusal.detail]
+    assert "cancelled" in ask_for_drain(world).refusal.detail
+
+
+def test_node_whose_drain_was_forgotten_is_not_drained() -> None:
+    """A directory with in-memory metadata knows no copy between a registration and an inventory."""
+    world = DirectoryHarness(N2)
+    world.register(N1, ready=False)
+    assert ask_for_drain(world).refusal.reason == "NodeNotReady"
+
+
+def test_wait_fails_if_the_node_goes_down_and_loses_its_copies() -> None:
+    world = DirectoryHarness(N1, N2, absent_limit_ms=1_000)
+    world.put("A")
+    world.execute(commands.Drain(N1))
+    world.send_heartbeat(N1, last=True)
+    assert ask_for_drain(world).outcome == "timeout"
+    world.advance(2_000)
+    assert "went down" in ask_for_drain(world).refusal.detail
+    world.execute(commands.Drain(N1))
+    assert ask_for_drain(world).outcome == "drained"
+
+
+def test_drain_names_the_pin_that_keeps_a_moved_copy(world: DirectoryHarness) -> None:
+    world.put("A")
+    world.pin("A", world.open_session("engine"), request="r7")
+    world.execute(commands.Drain(N1))
+    world.tick()
+    assert ask_for_drain(world).waiting_for == ""
+    world.report_copy_done(world.get_group("A").target)
+    pin = f"a pin of session 'engine', request 'r7', on group {group_id_of('A').hex()}"
+    assert ask_for_drain(world).waiting_for == pin
+    assert world.send_request(commands.Status(CLIENT, "s")).nodes[0].blocking_hold == pin
+    world.execute(commands.Drain(N1, on=False))
+    assert world.send_request(commands.Status(CLIENT, "s")).nodes[0].blocking_hold == ""
+
+
+@pytest.mark.parametrize("kind", ["pin", "ref"])
+def test_drain_names_the_hold_that_delays_an_eviction(kind: str) -> None:
+    world = DirectoryHarness(N1)
+    world.put("A")
+    getattr(world, kind)("A")
+    world.execute(commands.Drain(N1))
+    world.tick()
+    assert ask_for_drain(world).waiting_for.startswith(f"a {kind} of session {world.session} on")
+
+
 def drain(d: StagedDirectory, **config: Any) -> None:
     d.change_node(N1, draining=True)
     draining.advance_drain(d.context(**config), d.state.nodes[N1])
