@@ -269,6 +269,7 @@ def test_drain_waits_only_while_it_advances(
                 "drain",
                 "n1",
                 "--wait",
+                "--set=node.ephemeral=true",
             ],
         )
         with monkeypatch.context() as patch:

@@ -17,6 +17,7 @@ from tests.support.processes import FAST, make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
+EPHEMERAL = "--set=node.ephemeral=true"
 
 
 def make_site_cli(capfd, cluster):
@@ -101,7 +102,7 @@ def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
         cluster.terminate("n2")
         wait_until(lambda: "main/n2      stopped" in cli("status").out)
         assert "stopped without a finished drain" in cli("status", "--node=n2", code=4).err
-        assert "last node in service: unless main/n2 returns" in cli("drain", "n1").err
+        assert "last node in service: unless main/n2 returns" in cli("drain", "n1", EPHEMERAL).err
         expect_in_each_command("main/n1: its drain waits for main/n2", doctor_code=1)
         for limit in "--timeout=1s", "--stall=1s":
             drain = "drain", "n1", "--wait", limit
@@ -111,7 +112,8 @@ def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
         assert [bytes(cache.get_cache(key).data[0]) for key in keys] == [b"KV"] * 3
         expect_in_each_command("main/n1: drained, but running", doctor_code=0)
         cli("status", "--check")
-        assert "last node in service: the drain evicts" in cli("drain", "n2", "--wait").err
+        last = cli("drain", "n2", "--wait", EPHEMERAL)
+        assert "last node in service: the drain evicts" in last.err
 
 
 @pytest.mark.server_warns("dropped a message")  # the command tries `status` with the node's key
@@ -160,7 +162,7 @@ def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
             cache.drain("n1")
             wait_until(lambda: cache.await_drained("n1", timeout_ms=500).missing_nodes == ("n3",))
         assert "to take its groups (main/n3 is down)" in cli("status").out
-        result = cli("drain", "n1", "--wait", "--timeout=60s").out
+        result = cli("drain", "n1", "--wait", "--timeout=60s", EPHEMERAL).out
         assert re.fullmatch(
             r"n1 drained, \d+ copies at the start, [1-9]\d* groups evicted\n", result
         )
