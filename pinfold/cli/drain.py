@@ -34,6 +34,10 @@ from pinfold.system.clock import monotonic_ms
 
 STALL_POLL_MS = 2_000
 DRAIN_PAUSE_S = 0.01
+LAST_NODE_REMEDY = (
+    "start or add a node first, or pass --set node.ephemeral=true to evict them. "
+    "A restart needs no drain"
+)
 
 
 @click.command("drain")
@@ -60,8 +64,12 @@ def run_drain_command(
     No new groups are placed on a draining node. The default node is node.name. Purges and other
     drains stop waiting for a node that is drained while it is unreachable.
 
-    In a full cell, a drain evicts what does not fit. It first waits for any node that has space and
-    may recover, unless --wait has a short --timeout or --stall.
+    In a full cell, a drain evicts what does not fit. It first waits for any node or shared store
+    that has space and may recover. The command refuses to drain the last node in service if its
+    groups have nowhere to go.
+
+    With node.ephemeral, the disk ends with the node. The command then drains the last node too, and
+    a short --timeout or --stall makes the drain evict instead of waiting.
     """
     node = node or cli.config.settings.node.name
     if not node:
@@ -72,11 +80,12 @@ def run_drain_command(
         raise click.UsageError("--stall needs --wait, without --off or --forget")
     started_ms = monotonic_ms()
     outcome = "used again" if off else "forgotten" if forget else "draining"
+    needs_target = not (off or forget or _is_ephemeral(cli))
     with CliConnection(cli) as conn:
         name = resolve_node_name(cli, conn, node)
         accepted = _request_drain(
             conn,
-            commands.Drain(name, not off, forget),
+            commands.Drain(name, on=not off, forget=forget, needs_target=needs_target),
             monotonic_ms() + conn.config.timeout_ms if off and wait else 0,
             min(stall, conn.config.timeout_ms),
         )
@@ -103,6 +112,11 @@ def run_drain_command(
         if not result.is_count_complete:
             summary += " (incomplete, because the directory has restarted or failed over)"
     cli.print_result(document, lambda: [summary])
+
+
+def _is_ephemeral(cli: CliContext) -> bool:
+    """Return whether the node's disk ends with it, so that an unfinished drain loses the most."""
+    return cli.config.settings.node.ephemeral
 
 
 def _warn_of_lost_groups(conn: CliConnection, node: NodeName) -> None:
@@ -175,7 +189,9 @@ def _wait_for_drain(cli: CliContext, conn: CliConnection, node: NodeName) -> ans
         return f"{progress}. It is unreachable: start it, or pass --forget"
 
     query = commands.Await(conn.config.client, "", "drained", node=node)
-    return wait_with_progress(cli, conn, query, format_progress)
+    return wait_with_progress(
+        cli, conn, query, format_progress, reports_time_left=_is_ephemeral(cli)
+    )
 
 
 @explain_lost_contact("drain")
@@ -199,7 +215,8 @@ def _wait_while_drain_advances(
     step_ms = min(stall_ms // 2 + 1, STALL_POLL_MS)
     last: answers.Awaited | None = None
     while (left_ms := min(deadline_ms, stalled_ms) - monotonic_ms()) > 0:
-        query.left_ms = left_ms
+        if _is_ephemeral(cli):
+            query.left_ms = left_ms
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
@@ -237,6 +254,9 @@ def _request_drain(
             accepted: answers.DrainAccepted = conn.send_command(body, timeout_ms)
             return accepted
         except CallFailed as failed:
+            if failed.refusal.reason == "LastReadable":
+                message = f"{failed.refusal.detail}: {LAST_NODE_REMEDY}"
+                raise make_refusal("LastReadable", message) from None
             if failed.refusal.reason != "UnknownNode" or not deadline_ms:
                 raise
             if monotonic_ms() >= deadline_ms:

@@ -59,6 +59,8 @@ def wait_with_progress(
     conn: CliConnection,
     query: commands.Await,
     format_progress: Callable[[answers.Awaited], str],
+    *,
+    reports_time_left: bool = False,
 ) -> answers.Awaited:
     """Wait for a purge or drain, print its progress, and return its result.
 
@@ -69,7 +71,7 @@ def wait_with_progress(
     deadline_ms = compute_wait_deadline_ms(cli, conn)
     answered_ms = monotonic_ms()
     while True:
-        if query.want == "drained" and deadline_ms != sys.maxsize:
+        if reports_time_left and deadline_ms != sys.maxsize:
             query.left_ms = max(1, deadline_ms - monotonic_ms())
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)

@@ -79,7 +79,7 @@ def _is_drain_message(message: Any, node: NodeName) -> bool:
     if Sender.NODE not in get_command_entry(request).senders:
         return False
     if isinstance(request, commands.Drain):
-        return request in (commands.Drain(node), commands.Drain(node, on=False))
+        return request.node == node and not request.forget
     if isinstance(request, commands.Await):
         return request.want == "drained" and request.node == node
     return not getattr(request, "name", "")

@@ -229,6 +229,11 @@ def test_pod_hooks_drain_a_node_and_restore_it_on_restart(tmp_path: Path) -> Non
             assert not node_statuses()[first.name]["draining"]
 
 
+def test_stop_hook_knows_that_the_disk_ends_with_the_pod() -> None:
+    (container,) = PODS["pinfold-node"]["containers"]
+    assert {"name": "PINFOLD_NODE_EPHEMERAL", "value": "true"} in container["env"]
+
+
 def test_stop_that_cannot_drain_is_limited_to_a_minute() -> None:
     (container,) = PODS["pinfold-node"]["containers"]
     (stall,) = re.findall(r"--stall=(\w+)", str(container["lifecycle"]["preStop"]))

@@ -72,6 +72,8 @@ def test_node_role_may_only_drain_itself(roles: Roles) -> None:
         is_authorized(make_command(body))
         for body in (commands.Drain(own), commands.Drain(own, on=False), commands.Cancel())
     )
+    assert is_authorized(make_command(commands.Drain(own, needs_target=True)))
+    assert not is_authorized(make_command(commands.Drain(own, forget=True)))
     others = (commands.Drain(other), commands.Batch((commands.Drain(own),)), commands.Purge("a"))
     assert not any(is_authorized(make_command(body)) for body in others)
     assert [

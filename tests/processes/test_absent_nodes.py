@@ -102,6 +102,7 @@ def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
         cluster.terminate("n2")
         wait_until(lambda: "main/n2      stopped" in cli("status").out)
         assert "stopped without a finished drain" in cli("status", "--node=n2", code=4).err
+        assert "--set node.ephemeral=true" in cli("drain", "n1", code=1).err
         assert "last node in service: unless main/n2 returns" in cli("drain", "n1", EPHEMERAL).err
         expect_in_each_command("main/n1: its drain waits for main/n2", doctor_code=1)
         for limit in "--timeout=1s", "--stall=1s":
@@ -122,6 +123,7 @@ def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
     recipe = guide.partition("## Spot and autoscaled hosts")[2].partition("\n## ")[0]
     on_start, on_notice, when_gone = re.findall(r"^\|.*?\| `pinfold (.+?)`", recipe, re.MULTILINE)
     assert all("/node-NODE.key" in hook for hook in (on_start, on_notice)), "a host's only key"
+    assert "node.ephemeral=true" in on_notice, "a hook may not see the node's settings"
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
     with (
         make_pair_without_a_store({"node.ephemeral": "true"}, keys=True) as cluster,
@@ -145,12 +147,12 @@ def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
         assert bytes(cache.get_cache(key).data[0]) == b"KV"
         assert "2 nodes in service" in cli("status").out
         lose_host()  # without a notice
-        wait_until(lambda: "n1 forgotten" in run_hook(when_gone, code=None).out)
+        wait_until(lambda: "n1 forgotten" in run_hook(f"{when_gone} --wait", code=None).out)
         cli("status", "--check")
         assert cli("evict", "--tenant=t").out == "t  purged\n"
 
 
-def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
+def test_full_cell_waits_for_an_empty_node_unless_a_disk_is_ephemeral(capfd):
     values = FAST | {"node.ssd": "0", "node.dram": "4MiB", "node.group": "256KiB"}
     with LocalCluster(ClusterOptions(("n1", "n2", "n3"), values=values, stores=())) as cluster:
         cli = make_site_cli(capfd, cluster)
@@ -162,6 +164,9 @@ def test_full_cell_waits_for_an_empty_node_unless_time_is_short(capfd):
             cache.drain("n1")
             wait_until(lambda: cache.await_drained("n1", timeout_ms=500).missing_nodes == ("n3",))
         assert "to take its groups (main/n3 is down)" in cli("status").out
+        for limit in "--timeout=300ms", "--stall=300ms":
+            drain = "drain", "n1", "--wait", limit
+            wait_until(lambda drain=drain: "waits for main/n3" in cli(*drain, code=None).err)
         result = cli("drain", "n1", "--wait", "--timeout=60s", EPHEMERAL).out
         assert re.fullmatch(
             r"n1 drained, \d+ copies at the start, [1-9]\d* groups evicted\n", result

@@ -12,7 +12,7 @@ from pinfold.core.answers import DrainAccepted, ItemAnswer
 from pinfold.core.commands import Drain
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers.membership import NO_BOOT, RECORDED_ADDRESS, drop_next_copies
-from pinfold.core.directory.records import absence, capacity
+from pinfold.core.directory.records import absence, capacity, health, quotas
 from pinfold.core.directory.records.absence import FORGOTTEN
 from pinfold.core.directory.state import (
     SELF_KEY,
@@ -110,6 +110,10 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
     if body.forget and (node.alive or not body.on):
         remedy = "only a stopped node can be forgotten: stop it, and wait until its lease has ended"
         return Refusal("BadRequest", remedy, check="node_stopped")
+    is_starting = body.on and node.alive and not node.draining
+    if body.needs_target and is_starting and _would_lose_all_groups(ctx, node):
+        detail = f"no other node or shared store is in service to take the groups of {node.name}"
+        return Refusal("LastReadable", detail, check="has_target")
     changed = evolve(
         node,
         draining=body.on,
@@ -125,6 +129,20 @@ def handle_drain(ctx: StepContext, body: Drain) -> ItemAnswer | Refusal:
             state.drains.on_drain_started(node.name)
         ctx.request_tick(ctx.now)
     return DrainAccepted(node.name, len(state.copies_at.get(node.name, {})), ctx.revision)
+
+
+def _would_lose_all_groups(ctx: StepContext, node: Node) -> bool:
+    """Return whether a running node may have groups, and nothing in service could take them."""
+    state = ctx.state
+    others = [each for each in state.nodes.values() if each.name != node.name and not each.draining]
+    if capacity.list_stores_of(ctx, node) or any(
+        health.is_node_ready(state, each.name) for each in others
+    ):
+        return False
+    groups = state.copies_at.get(node.name, {}).values()
+    has_groups = any(quotas.is_live_group(state.groups[each]) for each in groups)
+    # After a restart with in-memory metadata, only the inventory shows the node's groups.
+    return has_groups or not state.membership.get_link(node.name).ready
 
 
 def record_drain_result(ctx: StepContext, name: NodeName) -> None:

@@ -43,7 +43,7 @@ class DirectoryConfig:
     """
     absent_limit_ms: int = 3_600_000
     """How long the copies of an unreachable node stay on record. Writing such a group again
-    replaces them without waiting. A drain waits as long for a node with space to recover.
+    replaces them without waiting. A drain waits as long for a target with space to recover.
     """
     unreadable_limit_ms: int = 300_000
     """How long all reads from a shared store may fail before a group requested from it is declared

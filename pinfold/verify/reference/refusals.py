@@ -14,7 +14,7 @@ from attrs import astuple
 from pinfold.core import commands
 from pinfold.core.answers import Described
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import WRITING
+from pinfold.core.ids import WRITING, NodeName
 from pinfold.verify.reference import hold_refusals, put_refusals, transfer_refusals
 from pinfold.verify.reference.causes import (
     Causes,
@@ -137,6 +137,23 @@ def refuse_drain(call: Call, drain: commands.Drain) -> Causes:
         yield must("UnknownNode")
     if drain.forget and (not drain.on or call.view.is_alive(drain.node)):
         yield must("BadRequest")
+    if drain.on and drain.needs_target:
+        yield from _refuse_drain_without_target(call, drain.node)
+
+
+def _refuse_drain_without_target(call: Call, name: NodeName) -> Causes:
+    """DRAIN-1: on request, the drain of the last node in service does not start."""
+    view = call.view
+    if name not in call.model.hosts or not view.is_alive(name) or view.locations[name].draining:
+        return
+    has_store = any(store in view.locations for store in call.model.hosts[name].stores)
+    if has_store or any(each.is_in_service and each.node != name for each in view.list_nodes()):
+        return
+    live = [group for key, group in view.groups.items() if view.is_live(key)]
+    if any(copy.node == name for group in live for copy in group.copies):
+        yield must("LastReadable")
+    elif not view.locations[name].ready:
+        yield may("LastReadable")
 
 
 def refuse_purge(call: Call, purge: commands.Purge) -> Causes:

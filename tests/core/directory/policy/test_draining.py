@@ -171,6 +171,46 @@ def test_drain_keeps_last_readable_replica_until_owner_returns() -> None:
     assert world.role_of(replica) is Role.RETIRING
 
 
+OBSTACLES = {
+    "down": lambda world: world.expire_node_lease(N2),
+    "draining": lambda world: world.execute(commands.Drain(N2)),
+    "joining": lambda world: world.register(N2, "b2", ready=False),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_drain_that_needs_a_target_spares_the_last_node(obstacle: str) -> None:
+    world = DirectoryHarness(N1, N2)
+    world.put("A")
+    OBSTACLES[obstacle](world)
+    world.expect_refusal(commands.Drain(N1, needs_target=True), "LastReadable")
+    world.execute(commands.Drain(N1))
+    assert isinstance(world.execute(commands.Drain(N1, needs_target=True)), DrainAccepted)
+
+
+@pytest.mark.parametrize("case", ["other node", "store", "evicted", "down"])
+def test_drain_that_needs_a_target_starts_unless_it_would_lose_groups(case: str) -> None:
+    world = DirectoryHarness(N1, stores=int(case == "store"))
+    world.put("A")
+    if case == "other node":
+        world.register(N2)
+    elif case == "evicted":
+        world.execute(Evict(group_id_of("A")))
+    elif case == "down":
+        world.expire_node_lease(N1)
+    assert isinstance(world.execute(commands.Drain(N1, needs_target=True)), DrainAccepted)
+
+
+@pytest.mark.parametrize("more", [{"stores": ()}, {"stores": (), "ready": False}])
+def test_last_node_needs_its_own_store_and_may_have_unreported_groups(more) -> None:
+    world = DirectoryHarness(N2, stores=5)
+    world.execute(commands.Drain(N2))
+    world.register(N1, **more)
+    if "ready" not in more:
+        world.put("A")
+    world.expect_refusal(commands.Drain(N1, needs_target=True), "LastReadable")
+
+
 def ask_for_drain(world: DirectoryHarness) -> Any:
     return world.send_request(commands.Await(CLIENT, "q", "drained", node=N1))
 
