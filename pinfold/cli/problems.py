@@ -24,7 +24,6 @@ from pinfold.settings.units import format_rounded_size
 Samples = Mapping[str, ProcessCounters]
 """The counters of each process that has responded, under `directory` or `node/NAME`."""
 
-NO_SERVICE: Final = "no node accepts puts: start one, or run `pinfold drain NODE --off`"
 VARIANTS_MAX: Final = 3
 """With more variants of a problem than this, one line stands for all."""
 NAMES_WIDTH: Final = 30
@@ -70,18 +69,26 @@ def list_silent_nodes(report: StatusReport, samples: Samples) -> list[NodeName]:
     return [node for node in running if f"{NODE}/{node}" not in samples]
 
 
-def _list_cells_without_service(report: StatusReport) -> list[str]:
+def describe_lack_of_service(lines: Iterable[NodeLine]) -> str:
+    """Describe a cell without a node in service. One that is joining needs no remedy."""
+    running = [line for line in lines if line.alive and not (line.draining or line.store)]
+    if any(not line.symptoms for line in running):
+        return "no node accepts puts"
+    return "no node accepts puts: start one, or run `pinfold drain NODE --off`"
+
+
+def _find_cells_without_service(report: StatusReport) -> dict[str, StatusReport]:
     """Omit a cell whose directory cannot commit: that is why its nodes are not ready."""
-    return [
-        f"cell {name}".strip()
+    return {
+        f"cell {name}".strip(): cell
         for name, cell in get_cell_reports(report).items()
         if cell and not cell.trouble and not any(line.is_in_service for line in cell.nodes)
-    ]
+    }
 
 
 def list_unhealthy(report: StatusReport, samples: Samples) -> list[str]:
     """Return the names of the cells, nodes, stores and directory that fail `status --check`."""
-    names = {*_list_cells_without_service(report), *list_silent_nodes(report, samples)}
+    names = {*_find_cells_without_service(report), *list_silent_nodes(report, samples)}
     if report.trouble:
         names.add(DIRECTORY)
     # After a restart with in-memory metadata, only a purge still knows of an absent node.
@@ -180,8 +187,8 @@ def format_problems(problems: Iterable[Problem]) -> list[str]:
 def iter_cluster_problems(report: StatusReport) -> Iterator[Problem]:
     if report.trouble:
         yield Problem(_Urgency.CELL, "", f"no new groups: {report.trouble}")
-    for subject in _list_cells_without_service(report):
-        yield Problem(_Urgency.CELL, subject, NO_SERVICE)
+    for subject, idle in _find_cells_without_service(report).items():
+        yield Problem(_Urgency.CELL, subject, describe_lack_of_service(idle.nodes))
     for name, cell in get_cell_reports(report).items():
         subject = name and f"cell {name}"
         counters = dict(cell.counters) if cell else {}

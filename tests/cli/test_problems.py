@@ -81,3 +81,26 @@ def test_healthy_cell_does_not_hide_one_without_nodes(nodes):
 def test_directory_that_cannot_commit_is_not_blamed_on_nodes():
     problems = describe_problems(make_report([], trouble="read-only"), {})
     assert problems == ["unhealthy: directory", "no new groups: read-only"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_advice"),
+    [
+        ({"ready": False}, False),
+        ({"ready": False, "symptoms": (Symptom(Part.INBOUND, "", "hears nothing"),)}, True),
+        ({"draining": True}, True),
+        (DOWN, True),
+    ],
+)
+def test_cell_with_a_joining_node_needs_no_other(changes, has_advice):
+    store = evolve(NODE, node="shared", store=True)
+    problem = describe_problems(make_report([evolve(NODES[0], **changes), store]), SAMPLES)[1]
+    assert "no node accepts puts" in problem
+    assert ("start one" in problem) is has_advice
+
+
+def test_drain_that_awaits_a_store_does_not_advise_draining_it():
+    wait = {"awaited_nodes": ("cold",), "wait_causes": ("is full",), "awaits_store": True}
+    report = make_report([evolve(NODES[0], draining=True, **wait), NODES[1]])
+    (problem,) = describe_problems(report, SAMPLES)
+    assert problem.endswith("(cold is full): repair the store if this lasts")

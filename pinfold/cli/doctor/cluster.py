@@ -10,7 +10,7 @@ from attrs import frozen
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure, label_with_cell
 from pinfold.cli.doctor.nodes import ProbedNode, judge_node, probe_node
 from pinfold.cli.doctor.roles import read_role
-from pinfold.cli.problems import NO_SERVICE, format_problems, iter_cluster_problems
+from pinfold.cli.problems import describe_lack_of_service, format_problems, iter_cluster_problems
 from pinfold.core.answers import StatusReport
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
@@ -209,7 +209,8 @@ def _judge_readiness(nodes: list[ProbedNode], endpoint: str, trouble: str) -> Fi
         summary += f", but not {', '.join(missing)}"
     # While the directory cannot commit, no node gets ready, and starting one would not help.
     if not trouble and not any(node.line.is_in_service for node in nodes):
-        return Finding("directory", FAIL, f"{summary}; {NO_SERVICE}")
+        problem = describe_lack_of_service(node.line for node in nodes)
+        return Finding("directory", FAIL, f"{summary}; {problem}")
     return Finding("directory", WARN if missing else OK, summary)
 
 
