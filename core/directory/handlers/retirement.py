@@ -135,9 +135,8 @@ def _would_lose_all_groups(ctx: StepContext, node: Node) -> bool:
     """Return whether a running node may have groups, and nothing in service could take them."""
     state = ctx.state
     others = [each for each in state.nodes.values() if each.name != node.name and not each.draining]
-    if capacity.list_stores_of(ctx, node) or any(
-        health.is_node_ready(state, each.name) for each in others
-    ):
+    has_other_node = any(health.is_node_ready(state, each.name) for each in others)
+    if has_other_node or capacity.list_stores_of(ctx, node):
         return False
     groups = state.copies_at.get(node.name, {}).values()
     has_groups = any(quotas.is_live_group(state.groups[each]) for each in groups)
