@@ -203,6 +203,15 @@ def test_drain_waits_for_a_failing_store_and_names_the_cause():
     assert (cell.has_evicted(), cell.list_targets()) == (False, [STORE])
 
 
+def test_drain_names_its_only_store_while_it_retries():
+    cell = CellWithStore(STORE_FAILS, slots=100)
+    cell.execute(commands.Drain(N2))
+    cell.drain(500)
+    assert cell.list_targets() == [STORE]
+    awaited = cell.ask(timeout_ms=0)
+    assert (awaited.missing_nodes, awaited.awaits_store) == ((STORE,), True)
+
+
 def test_awaited_store_is_named_before_awaited_nodes():
     cell = CellWithStore(STORE_FAILS)
     cell.register(NodeName("a1"), ready=False)

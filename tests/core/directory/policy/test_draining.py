@@ -262,6 +262,14 @@ def test_drain_names_the_pin_that_keeps_a_moved_copy(world: DirectoryHarness) ->
     assert world.send_request(commands.Status(CLIENT, "s")).nodes[0].blocking_hold == ""
 
 
+def test_drain_names_no_pin_on_another_nodes_copy(world: DirectoryHarness) -> None:
+    world.put("A", N2)
+    world.pin("A")
+    world.move_and_commit("A", N1, allow_pinned=True)
+    world.execute(commands.Drain(N1))
+    assert ask_for_drain(world).waiting_for == ""
+
+
 @pytest.mark.parametrize("kind", ["pin", "ref"])
 def test_drain_names_the_hold_that_delays_an_eviction(kind: str) -> None:
     world = DirectoryHarness(N1)
