@@ -226,12 +226,12 @@ def test_count_is_incomplete_after_a_failover_until_the_next_drain():
     assert (result.evicted_groups, result.is_count_complete) == (0, True)
 
 
-def make_cluster_at_quota(quota_slots, copies):
+def make_cluster_at_quota(quota_slots, copies, blocks=1):
     """Return a cluster with plenty of space, whose tenant has filled its quota."""
     cluster = Cluster(Case({"n1": 400, "n2": 400}, blocks=1_000, fill=0, outage_ms=0))
-    cluster.case = evolve(cluster.case, blocks=1)
+    cluster.case = evolve(cluster.case, blocks=blocks)
     cluster.call(CLIENT, calls.Do(commands.SetLimits("t", quota_bytes=quota_slots * SLOT_BYTES)))
-    for _ in range(quota_slots // copies):
+    for _ in range(quota_slots // (copies * blocks)):
         cluster.put("n1", copies=copies)
     cluster.case.slots["n3"] = 400
     cluster.start_node("n3")
@@ -239,9 +239,9 @@ def make_cluster_at_quota(quota_slots, copies):
     return cluster
 
 
-@pytest.mark.parametrize("quota_slots", [20, 21, 120])
-def test_drain_counts_the_evictions_for_a_quota(quota_slots):
-    cluster = make_cluster_at_quota(quota_slots, copies=2)
+@pytest.mark.parametrize(("quota_slots", "blocks"), [(20, 1), (21, 2), (120, 1)])
+def test_drain_counts_the_evictions_for_a_quota(quota_slots, blocks):
+    cluster = make_cluster_at_quota(quota_slots, copies=2, blocks=blocks)
     before = cluster.find_hits()
     cluster.start_drain()
     result = ask_for_result(cluster)
