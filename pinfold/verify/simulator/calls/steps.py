@@ -270,7 +270,10 @@ def drain(callers: Callers, rng: Rng, client: str) -> None:
         return
     release_all(callers)
     request_drain()
-    outcome = callers.caches[client].await_drained(node, timeout_ms=BACKGROUND_MS).outcome
+    try:
+        outcome = callers.caches[client].await_drained(node, timeout_ms=BACKGROUND_MS).outcome
+    except CallFailed as failure:
+        outcome = str(failure)
     require(outcome == "drained", "CALL-1", f"a drain ends with {outcome}")
     left = callers.auditor.list_groups(node=node).groups
     require(not left, "CALL-1", f"a drained node has {len(left)} groups")
