@@ -6,9 +6,9 @@ x-pinfold: &pinfold
   image: pinfold
   pull_policy: never
   restart: unless-stopped
-  stop_grace_period: 1m # a node flushes memory to SSD on shutdown (node.stop_limit)
+  stop_grace_period: 30m # a node flushes memory to SSD on shutdown, for at most node.stop_limit
   depends_on: {keys: {condition: service_completed_successfully}}
-  environment: {PINFOLD_CONFIG: /etc/pinfold/pinfold.toml}
+  environment: {PINFOLD_CONFIG: /etc/pinfold/pinfold.toml, PINFOLD_NODE_STOP_LIMIT: 29m}
   volumes: ["keys:/etc/pinfold", "data:/var/lib/pinfold", "sockets:/run/pinfold"]
 
 services:

@@ -9,9 +9,12 @@ x-pinfold: &pinfold
   pull_policy: never
   network_mode: host
   restart: unless-stopped
-  stop_grace_period: 1m # a node flushes memory to SSD on shutdown (node.stop_limit)
+  stop_grace_period: 30m # a node flushes memory to SSD on shutdown, for at most node.stop_limit
   depends_on: {keys: {condition: service_completed_successfully}}
-  environment: {PINFOLD_CONFIG: /etc/pinfold/pinfold.toml, PINFOLD_KEYS_FILE: /etc/pinfold/admin.key} # for commands run with `exec`
+  environment:
+    PINFOLD_CONFIG: /etc/pinfold/pinfold.toml
+    PINFOLD_KEYS_FILE: /etc/pinfold/admin.key # for commands run with `exec`
+    PINFOLD_NODE_STOP_LIMIT: 29m
   volumes: ["keys:/etc/pinfold", "data:/var/lib/pinfold"]
 
 services:
@@ -31,10 +34,12 @@ services:
   n1:
     <<: *pinfold
     command: node --name n1 --data /var/lib/pinfold/n1 --key /etc/pinfold/node-n1.key --metrics 127.0.0.1:9401 --dram 1GiB --ssd 8GiB
+    depends_on: [directory] # it stops last, because it evicts for the flush of a full node
 
   n2:
     <<: *pinfold
     command: node --name n2 --data /var/lib/pinfold/n2 --key /etc/pinfold/node-n2.key --metrics 127.0.0.1:9402 --dram 1GiB --ssd 8GiB
+    depends_on: [directory]
 
   prometheus:
     image: docker.io/prom/prometheus:v3.5.0

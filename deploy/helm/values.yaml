@@ -23,9 +23,10 @@
 # - Other settings; `node.heartbeat`, and `directory.node_lease` if that is set: All pods.
 #
 # A drain may take nine minutes, but ends once no copy has left for 30 s (`drain --stall`), for example without a
-# directory. The node then stops within `node.stop_limit` (20 s). After a failed probe, the grace period is 60 s. A node
-# that hangs when its pod is deleted ignores SIGTERM for the full ten minutes, unless you pass `--grace-period=60` to
-# `kubectl delete pod`.
+# directory. The node then stops within 20 s, and its grace period is ten minutes. With `nodes.persistent` or
+# `nodes.hostPath`, a node instead flushes its memory for up to 29 minutes (`node.stop_limit`), and its grace period is
+# 30 minutes. After a failed probe, the grace period is 60 s. A node that hangs when its pod is deleted ignores SIGTERM
+# for the full grace period, unless you pass `--grace-period=60` to `kubectl delete pod`.
 #
 # With `nodes.shareWith` or `nodes.tenant`, upgrade with `settings: {node.tenant: ""}` before you add a second tenant.
 

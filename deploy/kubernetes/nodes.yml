@@ -27,7 +27,7 @@ spec:
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: pinfold-node}}
-      terminationGracePeriodSeconds: 600 # the drain, and then node.stop_limit
+      terminationGracePeriodSeconds: 600 # any drain, and then node.stop_limit
       containers:
         - name: node
           image: "pinfold"
@@ -51,6 +51,7 @@ spec:
             - {name: PINFOLD_NODE_DRAM, value: "4GiB"}
             - {name: PINFOLD_NODE_EPHEMERAL, value: "true"}
             - {name: PINFOLD_NODE_SSD, value: "50GiB"}
+            - {name: PINFOLD_NODE_STOP_LIMIT, value: "20s"}
             - {name: PINFOLD_NODE_STREAM_PORT, value: "37401"}
           lifecycle:
             postStart: {exec: {command: [pinfold, drain, --off, --wait, --timeout=5m]}}

@@ -20,6 +20,7 @@ import yaml
 import pinfold
 from deploy.generate import DEPLOY, MANIFESTS, render_manifest
 from pinfold.settings.sources import load
+from pinfold.settings.units import parse_duration_ms
 from tests.support.certificates import issue_certificate, make_tls_etcd
 from tests.support.kube import needs_programs, run_control_plane
 from tests.support.processes import (
@@ -69,6 +70,20 @@ def test_remote_etcd_is_accepted_with_credentials_or_consent(flag):
 @pytest.mark.parametrize("name", MANIFESTS)
 def test_plain_manifest_is_current(name):
     assert (DEPLOY / name).read_text() == render_manifest(name), "run `make manifests`"
+
+
+@pytest.mark.parametrize(
+    "flags", [["--set=nodes.persistent=true"], [*PER_HOST, "--set=cells[1].nodes.hostPath=/kv"]]
+)
+def test_node_that_keeps_its_disk_gets_time_for_a_long_flush(flags):
+    *_, node = [
+        each["spec"]["template"]["spec"]
+        for (kind, name), each in sorted(render(*flags).items(), key=lambda item: item[0][1])
+        if kind in ("StatefulSet", "DaemonSet") and name.endswith("-node")
+    ]
+    variables = {each["name"]: each.get("value") for each in node["containers"][0]["env"]}
+    limit_ms = parse_duration_ms(variables["PINFOLD_NODE_STOP_LIMIT"])
+    assert 20 * 60_000 <= limit_ms < 1_000 * node["terminationGracePeriodSeconds"]
 
 
 @pytest.mark.parametrize(

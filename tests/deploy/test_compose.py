@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import yaml
 
+from pinfold.settings.units import parse_duration_ms
 from tests.deploy.test_deploy import DEPLOY, dashboard_queries, require_tool
 from tests.support.processes import (
     PINFOLD,
@@ -124,6 +125,15 @@ def test_compose_entrypoint_and_mounts_exist() -> None:
                 assert source in COMPOSE["volumes"]
             if SERVICES[service]["image"] == "pinfold":
                 assert mount_path in containerfile, "otherwise a new volume belongs to root"
+
+
+@pytest.mark.parametrize("name", ["compose.yml", "compose.shared.yml"])
+def test_node_ends_a_long_flush_before_compose_kills_it(name: str) -> None:
+    services = yaml.safe_load((DEPLOY / name).read_text())["services"]
+    for node in services["n1"], services["n2"]:
+        limit_ms = parse_duration_ms(node["environment"]["PINFOLD_NODE_STOP_LIMIT"])
+        assert 20 * 60_000 <= limit_ms < parse_duration_ms(node["stop_grace_period"])
+        assert "directory" in node["depends_on"]
 
 
 def test_compose_image_is_built_once_and_never_pulled():

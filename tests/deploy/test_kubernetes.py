@@ -20,7 +20,6 @@ import pinfold
 from pinfold.cli import drain as drain_module
 from pinfold.cli.calls import CliConnection
 from pinfold.core import commands
-from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.deploy.test_deploy import DEPLOY
@@ -51,6 +50,12 @@ def test_manifests_match_the_kubernetes_schemas() -> None:
         validate.validate(manifest, "1.34", strict=True)
 
 
+def read_stop_limit_ms() -> int:
+    (container,) = PODS["pinfold-node"]["containers"]
+    variables = {each["name"]: each.get("value") for each in container["env"]}
+    return parse_duration_ms(variables["PINFOLD_NODE_STOP_LIMIT"])
+
+
 def test_node_grace_period_covers_drain_and_flush() -> None:
     pod = PODS["pinfold-node"]
     (flag,) = [
@@ -60,7 +65,7 @@ def test_node_grace_period_covers_drain_and_flush() -> None:
     ]
     assert (
         pod["terminationGracePeriodSeconds"] * 1_000
-        > parse_duration_ms(flag.partition("=")[2]) + NODE_DEFAULTS.stop_ms
+        > parse_duration_ms(flag.partition("=")[2]) + read_stop_limit_ms()
     )
 
 
@@ -237,7 +242,7 @@ def test_stop_hook_knows_that_the_disk_ends_with_the_pod() -> None:
 def test_stop_that_cannot_drain_is_limited_to_a_minute() -> None:
     (container,) = PODS["pinfold-node"]["containers"]
     (stall,) = re.findall(r"--stall=(\w+)", str(container["lifecycle"]["preStop"]))
-    assert parse_duration_ms(stall) + NODE_DEFAULTS.stop_ms <= 50_000
+    assert parse_duration_ms(stall) + read_stop_limit_ms() <= 50_000
     for probe in ("livenessProbe", "startupProbe"):
         assert container[probe]["terminationGracePeriodSeconds"] <= 60
 

@@ -6,6 +6,9 @@
 {{- $metricsPort := ternary 9401 9400 .hostNetwork }}
 {{- $settings := dict "keys.file" "/etc/pinfold/node.key" "node.ephemeral" (not $nodes.persistent) "node.dram" $nodes.dram "node.ssd" $nodes.ssd }}
 {{- $_ := set $settings "node.advertise" (ternary "tcp://[$(POD_IP)]:7401" "tcp://$(POD_IP):7401" $.Values.ipv6) }}
+{{- /* Kubernetes cannot wait while a flush advances. A disk that ends with the pod needs no long one. */}}
+{{- $keepsDisk := not (empty (or $nodes.persistent $nodes.hostPath)) }}
+{{- $_ := set $settings "node.stop_limit" (ternary "29m" "20s" $keepsDisk) }}
 {{- with $nodes.tenant }}{{ $_ := set $settings "node.tenant" . }}{{ end }}
 {{- /* In the host's network, another program may have that port. */}}
 {{- if not .hostNetwork }}{{ $_ := set $settings "node.stream_port" (include "pinfold.streamPort" $) }}{{ end }}
@@ -55,7 +58,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: {{ $name }}}}
       {{- end }}
-      terminationGracePeriodSeconds: 600 # the drain, and then node.stop_limit
+      terminationGracePeriodSeconds: {{ ternary 1800 600 $keepsDisk }} # any drain, and then node.stop_limit
       {{- if $nodes.shareWith }}
       initContainers:
         - name: sockets # the kubelet creates the folder for root
