@@ -78,6 +78,8 @@ class TierSet:
         self._arriving: dict[CopyId, ArrivingRun] = {}
         """The shared clones, by the copy IDs of their sources and of their targets."""
         self.has_readers: Callable[[NodeName], bool] = lambda _store: False
+        self.written_pieces = 0
+        """Changes whenever a clone has written a piece to the SSD tier."""
 
     def try_share_clone(self, clone: CloneInstance) -> bool:
         """Let loads share a submitted clone's work, if it brings a run from a file into DRAM."""
@@ -304,6 +306,8 @@ class TierSet:
                     has_started = has_started or not isinstance(error, TierRefused)
                     raise _convert_target_error(error) from error
                 has_started = True
+                if transfer.target.tier is Tier.SSD:
+                    self.written_pieces += 1
             if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != transfer.manifest:
                 raise TierCorrupt(
                     f"{transfer.source.copy} does not match the manifest of the requested clone"

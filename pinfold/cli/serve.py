@@ -6,6 +6,7 @@ import json
 import shlex
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +36,7 @@ from pinfold.system.clock import monotonic
 from pinfold.transport.keys import DIRECTORY
 
 if TYPE_CHECKING:
+    from pinfold.loops.logs import Log
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import LocalCluster
 
@@ -270,6 +272,7 @@ def run_up_command(
                 ).url
             stack.enter_context(cluster)
             clusters = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
+            _follow_flushes(clusters, host, log)
             document = _describe_cluster(cluster, clusters) | {"metrics": url}
             tenant = config.settings.node.tenant or DEFAULT_TENANT
             document["kv_transfer_config"] = _make_kv_transfer_config(
@@ -293,6 +296,23 @@ def _keeps_keys(data: Path | None, settings: Settings) -> bool:
     """Return whether `up` uses access keys because its data folder has them."""
     has_keys = data is not None and key_file_path(data / "keys", DIRECTORY).exists()
     return has_keys and not settings.keys.allow_unauthenticated
+
+
+def _follow_flushes(clusters: dict[str, LocalCluster], host: ProcessHost, log: Log) -> None:
+    """Log the progress of the nodes' flushes at the stop, and let a second signal end them."""
+
+    def log_flush(cell_log: Log, node: str, groups_left: int) -> None:
+        cell_log.info("flushing to SSD", node=node, groups_left=groups_left)
+
+    def kill_nodes() -> None:
+        for cluster in clusters.values():
+            for node in cluster.nodes.values():
+                if node.process is not None:
+                    node.process.kill()
+
+    for name, cluster in clusters.items():
+        cluster.on_flush = partial(log_flush, log.bind(cell=name) if name else log)
+    host.on_second_signal = kill_nodes
 
 
 def _describe_cluster(

@@ -6,24 +6,17 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Final, Protocol, cast
+from typing import Final
 
 from pinfold.client.loop import Loop
-from pinfold.loops.logs import Log
+from pinfold.embed.closing import UNFINISHED_PURGE, ClosingWire, close_cache, get_wire
 
 THREAD_NAME: Final = "pinfold-exit"
 
 
-class _FlushingWire(Protocol):
-    """The transport of a `LocalCache`, which is closed once its node has flushed."""
-
-    is_closed: bool
-    log: Log
-
-
-def flush_at_exit(cache: object, loop: Loop, timeout_ms: int) -> None:
+def flush_at_exit(cache: object, loop: Loop) -> None:
     """Register the flush. It stays registered after `close`, which may time out during a flush."""
-    flush = weakref.finalize(cache, _close_or_warn, weakref.ref(loop), timeout_ms)
+    flush = weakref.finalize(cache, _close_or_warn, weakref.ref(loop))
     if (module := sys.modules.get("multiprocessing")) and module.parent_process():
         from multiprocessing.util import Finalize
 
@@ -39,14 +32,22 @@ def _run_last(flush: Callable[[], object]) -> None:
     flush()
 
 
-def _close_or_warn(get_loop: Callable[[], Loop | None], timeout_ms: int) -> None:
+def _close_or_warn(get_loop: Callable[[], Loop | None]) -> None:
     if (loop := get_loop()) is None or loop.is_in_forked_child():
         return
-    wire = cast(_FlushingWire, loop.transport)
+    wire = get_wire(loop)
     try:
-        loop.close(end_session=False, timeout_ms=timeout_ms)
+        close_cache(loop, end_session=False)
+    except BaseException:
+        wire.closing.interrupt()
+        raise
     finally:
-        if not wire.is_closed and not loop.is_in_io_thread():
-            wire.log.warning(
-                "the flush is unfinished: an exit loses the groups that are not on SSD"
-            )
+        if not loop.is_in_io_thread():
+            _warn_of_unfinished_work(wire)
+
+
+def _warn_of_unfinished_work(wire: ClosingWire) -> None:
+    if not wire.is_closed:
+        wire.log.warning("the flush is unfinished: an exit loses the groups that are not on SSD")
+    if wire.list_running_purges():
+        wire.log.warning(UNFINISHED_PURGE)

@@ -43,6 +43,14 @@ from pinfold.core.events import PeerUnreachable, TierWithdrawn
 from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
+from pinfold.embed.closing import (
+    CLOSE_MS,
+    UNFINISHED_PURGE,
+    Closing,
+    close_cache,
+    get_wire,
+    wait_for_purges,
+)
 from pinfold.embed.folder import (
     limit_to_usable_bytes,
     open_disposable_disk,
@@ -51,13 +59,13 @@ from pinfold.embed.folder import (
 )
 from pinfold.embed.order_file import OrderFile
 from pinfold.embed.sharing import (
-    CLOSE_MS,
     DISK_FOLDER,
     FOLDERS,
     METADATA_FOLDER,
     ClosedLoop,
     SharedLoop,
 )
+from pinfold.loops.client.future import check_timeout
 from pinfold.loops.directory.loop import DirectoryLoop, ShardIdentity
 from pinfold.loops.interrupts import require_native_threads, run_to_completion
 from pinfold.loops.logs import Log, make_log
@@ -65,8 +73,10 @@ from pinfold.loops.node.loop import NodeLoop
 from pinfold.metrics.traces import make_tracer
 from pinfold.settings.plugins import choose_disk_opener
 from pinfold.settings.sources import load
+from pinfold.system.callbacks import return_false
 from pinfold.system.clock import monotonic, monotonic_us, wall_time_ns
 from pinfold.system.platforms import require_linux
+from pinfold.system.progress import watch_progress
 from pinfold.system.wakeups import Wakeup
 from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
 from pinfold.transport.envelope import USER_INPUT_TYPES
@@ -103,6 +113,7 @@ class LocalCache(Connection):
     """
 
     _shared: SharedLoop | None = None
+    _has_reported_purge = False
 
     def __init__(
         self,
@@ -120,6 +131,7 @@ class LocalCache(Connection):
         if bool(ssd) != (path is not None):
             raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")
         require_native_threads()
+        self._purges: set[str] = set()
         values = {
             "node.name": "local",
             "node.hbm": _format_size(hbm),
@@ -163,19 +175,46 @@ class LocalCache(Connection):
         Connection.__init__(self, shared.loop)
         self._finalizer.detach()
 
-    def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
-        """Flush memory to the disk tier, if there is one, and shut down.
+    def close(self, *, timeout_ms: int | None = None) -> None:
+        """Flush memory to the disk tier, if there is one, finish the purges, and shut down.
 
-        If other objects share this cache, it continues for them, with all its holds.
+        It waits for as long as that work advances, unless `timeout_ms` or an interrupt ends the
+        wait. Raises WorldError if a purge is then unfinished. If other objects share this cache, it
+        continues for them, with all its holds.
         """
         if isinstance(self._loop, ClosedLoop):
             return
-        if self._shared is None or self._shared.remove_user(self):
-            super().close(timeout_ms=timeout_ms)
+        if timeout_ms is not None:
+            check_timeout(int(timeout_ms))
+        shared = self._shared
+        if shared is None:
+            super().close(timeout_ms=CLOSE_MS if timeout_ms is None else timeout_ms)
+            return
+        if shared.remove_user(self):
+            is_purged = self._shut_down(shared.loop, timeout_ms)
         else:
             self._loop = self._local_reader = cast(Any, ClosedLoop(self.config))
             self._shared = None
             self._copy_workers.stop()
+            is_purged = wait_for_purges(shared.loop, self._purges, timeout_ms)
+        # The end of a `with` block must not repeat an error that its body has handled.
+        if not (is_purged or self._has_reported_purge):
+            self._has_reported_purge = True
+            raise WorldError(UNFINISHED_PURGE, definite=False)
+
+    def _shut_down(self, loop: Loop, timeout_ms: int | None) -> bool:
+        """Close the cache as its last user, and return whether all purges have finished."""
+        if loop.is_in_forked_child():
+            return True
+
+        def close() -> None:
+            close_cache(loop, end_session=self._ends_session, timeout_ms=timeout_ms)
+            self._copy_workers.stop()
+
+        wire = get_wire(loop)
+        loop.desert_interrupted_transfers()
+        run_to_completion(close, hurry=wire.closing.interrupt)
+        return not wire.list_running_purges()
 
     def purge(
         self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
@@ -186,7 +225,9 @@ class LocalCache(Connection):
                 f"another process had {folder} open, so a purge here would leave its files: purge "
                 "in that process, or close both caches and open the folder again"
             )
-        return super().purge(tenant, model, revision=revision, timeout_ms=timeout_ms)
+        accepted = super().purge(tenant, model, revision=revision, timeout_ms=timeout_ms)
+        self._purges.add(accepted.purge)
+        return accepted
 
 
 def _make_hbm_tier(settings: Settings) -> HbmTier | None:
@@ -300,6 +341,8 @@ class _LocalWire(_InMemoryTransport):
         self._poller.register(self._wakeup.fd, select.POLLIN)
         self._host = _Host()
         self.is_closed = False
+        self.closing = Closing()
+        self._has_folder = path is not None
         self.log = make_log("local", level="error" if path is None else "warning")
         with ExitStack() as stack:
             stack.callback(self._close_wakeup_fd)
@@ -398,8 +441,19 @@ class _LocalWire(_InMemoryTransport):
             retry_unreadable=lambda _: None,
             limits=settings.build_node_loop_limits(),
         )
+        loop.is_stop_cut_short = self.closing.is_flush_overdue
+        loop.flush_log_level = "warning"  # the lowest that this cache logs
         loop.start()
         return loop
+
+    def list_running_purges(self) -> set[str]:
+        """Return the purges that may have files left. May be called from any thread."""
+        purger = self._directory.machine.state.purger
+        return set(purger.purge_passes) if self._has_folder else set()
+
+    def count_copies(self) -> int:
+        """Return the copies that the node has not released. May be called from any thread."""
+        return len(self._node.machine.state.copies)
 
     def _get_checksum_algorithm(self, group: GroupId) -> str:
         """Return a stored group's checksum algorithm, or "". May be called from any thread."""
@@ -525,19 +579,31 @@ class _LocalWire(_InMemoryTransport):
             self._wakeup.close()
 
     def close(self) -> int:
-        """Shut the node down, flushing memory-only groups to its disk tier if it has one."""
+        """Shut the node down, once it has flushed its memory and the purges have finished."""
         if self._host.stop_reason:
             return 0
         self.shared = SharedMappings()
         self.device = None
         self._host.stop_reason = "closed"
-        with self._stack, suppress(WorldError, WireClosed):
+        self.closing.note_progress()
+        with (
+            watch_progress(self.closing.note_progress),
+            self._stack,
+            suppress(WorldError, WireClosed),
+        ):
+            self._stop_node()
+        self.is_closed = True
+        return 0
+
+    def _stop_node(self) -> None:
+        self._node.is_still_needed = lambda: bool(self.list_running_purges())
+        try:
             while self._node.run_once() is None:
                 self._directory.run_once()
                 self._wait_for_event(0 if self._ports[NODE].inbox else 10)
             self._directory.run_once()  # the node has just reported the last reads
-        self.is_closed = True
-        return 0
+        finally:
+            self._node.is_still_needed = return_false  # a cycle would keep the cache's memory
 
 
 def _open_metadata_store(path: Path | None, log: Log) -> MetadataStore:

@@ -9,16 +9,15 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from pinfold.backends.base import StoreBusy
 from pinfold.client.loop import ConnectionEnded, Loop
 from pinfold.core.client.state import ClientConfig
+from pinfold.embed.closing import close_cache, get_wire, wait_until_closed
 from pinfold.embed.exiting import flush_at_exit
 
 LOG: Final = logging.getLogger("pinfold.local")
-CLOSE_MS: Final = 60_000
-"""Time allowed for flushing memory to disk on close."""
 METADATA_FOLDER: Final = "directory"
 DISK_FOLDER: Final = "ssd"
 """The subfolders of a cache's folder. It holds a lock in each."""
@@ -35,12 +34,11 @@ class SharedLoop:
         self._users = weakref.WeakSet([user])
         self._is_closing = False
         self._lock = threading.RLock()
-        flush_at_exit(self, loop, CLOSE_MS)
+        flush_at_exit(self, loop)
 
     def try_add_user(self, user: object) -> bool:
         with self._lock:
-            transport: Any = self.loop.transport
-            is_running = not (self._is_closing or transport.is_closed)
+            is_running = not (self._is_closing or get_wire(self.loop).is_closed)
             if is_running:
                 self._users.add(user)
             return is_running
@@ -142,14 +140,14 @@ class _Folders:
             if shared.options == options:
                 return shared
             if shared.remove_user(user):  # all others have left meanwhile
-                shared.loop.close(end_session=False, timeout_ms=CLOSE_MS)
+                close_cache(shared.loop, end_session=False)
                 return None
             raise ValueError(
                 f"a LocalCache of this process has {key} open with other sizes or settings: pass "
                 "the same, or call its `close()` first"
             )
         if loop := self._opened[key].loop():
-            loop.join_io_thread(CLOSE_MS / 1_000)
+            wait_until_closed(loop)
         return None
 
     def _warn_once(self, key: Path) -> None:

@@ -153,11 +153,17 @@ def require_native_threads() -> None:
         )
 
 
-def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
+def run_to_completion(
+    work: Callable[[], T],
+    undo: Callable[[T], object] = lambda _: None,
+    *,
+    hurry: Callable[[], object] = lambda: None,
+) -> T:
     """Return `work()`, computed in a thread that gets no interrupts.
 
     An interrupt is raised after the work has ended and `undo` has received its result. A second
-    one is raised at once, and the work continues in the background.
+    one is raised at once, and the work continues in the background. The first calls `hurry`, which
+    may make the work end sooner.
     """
     if not can_be_interrupted():
         return work()
@@ -193,6 +199,7 @@ def run_to_completion(work: Callable[[], T], undo: Callable[[T], object] = lambd
         if thread.ident:
             thread.join()
     except BaseException:
+        hurry()
         ended.wait()
         for result in results:
             undo(result)

@@ -21,7 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Self
@@ -34,10 +34,11 @@ from pinfold.loops.roles import ADMIN, NODE
 from pinfold.metrics import DIRECTORY, ProcessCounters
 from pinfold.processes import local_etcd, probe
 from pinfold.processes.probe import find_free_port
+from pinfold.processes.stopping import fetch_unflushed_count, wait_while_flushing
 from pinfold.settings.keys import key_file_path, make_cluster_keys
-from pinfold.settings.schema import NodeSettings
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic
 from pinfold.transport.keys import KeyPair, strip_public_key
 
@@ -64,7 +65,8 @@ class ClusterOptions:
     - `data`: the data folder. None selects a temporary folder, which `stop` removes.
     - `endpoint`: the directory's address. "" selects a free port.
     - `stores`: shared stores to create inside `data`, in addition to the configured ones.
-    - `start_ms`, `stop_ms`: how long to wait for a process to start or stop.
+    - `start_ms`, `stop_ms`: how long to wait for a process to start or stop. A node gets longer
+      while it flushes its memory.
     """
 
     nodes: tuple[str, ...] = ("n1", "n2", "n3")
@@ -159,6 +161,8 @@ class LocalCluster:
         self._is_temporary = False
         self._key: KeyPair | None = None
         self.data = Path()
+        self.on_flush: Callable[[str, int], object] = do_nothing
+        """Receives a stopping node's name and its unflushed groups, every few seconds."""
 
     def __enter__(self) -> Self:
         self.start()
@@ -285,7 +289,7 @@ class LocalCluster:
                 self._send_signal(member, signal.SIGCONT)
                 self._send_signal(member, signal.SIGKILL if self._is_temporary else signal.SIGTERM)
             for member in members:
-                self._wait_for_exit(member, self._get_stop_timeout_ms())
+                self._wait_for_stop(member)
         if self._parent_pipe is not None:
             os.close(self._parent_pipe[0])
             os.close(self._parent_pipe[1])
@@ -305,7 +309,7 @@ class LocalCluster:
         member = self._get_running_process(name)
         self._send_signal(member, signal.SIGCONT)
         self._send_signal(member, signal.SIGTERM)
-        self._wait_for_exit(member, self._get_stop_timeout_ms())
+        self._wait_for_stop(member)
         code = member.exit_code
         member.process = None
         return -1 if code is None else code
@@ -579,10 +583,20 @@ class LocalCluster:
         if member.process is not None and member.process.poll() is None:
             member.process.send_signal(signal_number)
 
-    def _get_stop_timeout_ms(self) -> int:
-        """Return `options.stop_ms`, extended by as much as `node.stop_limit` was raised."""
-        raised_ms = self.config.settings.node.stop_limit_ms - NodeSettings().stop_limit_ms
-        return self.options.stop_ms + max(0, raised_ms)
+    def _wait_for_stop(self, member: ClusterProcess) -> None:
+        """Wait for a process that was asked to stop, and kill it if it hangs."""
+
+        def is_flushing() -> bool:
+            is_node = member.kind == NODE
+            left = fetch_unflushed_count(member.endpoint, self._key) if is_node else None
+            if left is not None:
+                self.on_flush(member.name, left)
+            return left is not None
+
+        if member.process is not None:
+            wait_while_flushing(member.process, self.options.stop_ms, is_flushing)
+        self._send_signal(member, signal.SIGKILL)
+        self._wait_for_exit(member, self.options.stop_ms)
 
     def _wait_for_suspension(self, member: ClusterProcess) -> None:
         """Wait until all threads of a process have stopped, which takes a while on a busy host."""

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from pinfold.core.errors import WorldError
 from pinfold.loops.logs import Log
 from pinfold.metrics import ProcessCounters
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic_us, perf_counter_ns, seconds_since_host_boot
 from pinfold.system.progress import watch_progress
 
@@ -44,8 +45,8 @@ LIVENESS_TIMEOUT_S: Final = 2.0
 PROGRESS_INTERVAL_S: Final = 0.1
 PROGRESS_TIMEOUT_S: Final = 10.0
 """How long a report of progress stands in for the event loop."""
-START_EXTENSION_US: Final = 180_000_000
-"""How long systemd must still wait for the start after a report of progress."""
+EXTENSION_US: Final = 180_000_000
+"""How long systemd must still wait for a start or a stop after a report of progress."""
 
 
 class ProcessHost:
@@ -57,6 +58,8 @@ class ProcessHost:
 
     def __init__(self, parent_fd: int = -1) -> None:
         self.stop_reason = ""
+        self.on_second_signal: Callable[[], None] = do_nothing
+        """Runs in the signal handler, just before the process ends."""
         self._parent_fd = parent_fd
         self._reader = -1
         self._writer = -1
@@ -143,7 +146,7 @@ class ProcessHost:
         if now_s - self.progressed_s >= PROGRESS_INTERVAL_S:
             self.progressed_s = now_s
             self._ping_watchdog()
-            extend_start_timeout()
+            extend_systemd_timeout()
 
     def is_progressing(self) -> bool:
         """Return whether work that advances keeps the event loop from running."""
@@ -168,6 +171,7 @@ class ProcessHost:
 
     def _on_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         if self.stop_reason.startswith("SIG"):  # a second signal ends the process immediately
+            self.on_second_signal()
             signal.signal(signal_number, signal.SIG_DFL)
             signal.raise_signal(signal_number)
         self.stop_reason = signal.Signals(signal_number).name
@@ -215,8 +219,8 @@ def notify_systemd(message: str) -> None:
             )
 
 
-def extend_start_timeout() -> None:
-    notify_systemd(f"EXTEND_TIMEOUT_USEC={START_EXTENSION_US}")
+def extend_systemd_timeout() -> None:
+    notify_systemd(f"EXTEND_TIMEOUT_USEC={EXTENSION_US}")
 
 
 def announce_ready(ready_info: dict[str, Any], ready_file: str = "") -> None:

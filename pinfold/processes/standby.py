@@ -47,7 +47,7 @@ from pinfold.processes import access
 from pinfold.processes.serving import (
     ProcessHost,
     announce_ready,
-    extend_start_timeout,
+    extend_systemd_timeout,
     open_metrics_endpoint,
 )
 from pinfold.processes.standby_links import NodeProber, StandbyWire
@@ -430,7 +430,7 @@ class ElectedDirectory:
                 compact=False,
                 on_error=self._warn_sync_failure,
             )
-            with watch_progress(extend_start_timeout):
+            with watch_progress(extend_systemd_timeout):
                 self._store.update_standby_records()
         except StoreMissing as error:
             raise ConfigError(

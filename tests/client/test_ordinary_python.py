@@ -13,11 +13,12 @@ KEY = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
 PROGRAM = """
 import multiprocessing, signal, sys, threading, time
 import pinfold, pinfold.client.connection, pinfold.client.loop, pinfold.client.runner
+import pinfold.embed.closing
 from pinfold.backends.tiers.ssd import SsdTier
 
 # Any wait but that for the flush ends at once.
 pinfold.client.connection.CLOSE_MS = pinfold.client.loop.GRACE_MS = 0
-pinfold.client.runner.GRACE_MS = 0
+pinfold.client.runner.GRACE_MS = pinfold.embed.closing.GRACE_MS = 0
 
 class LateDisk(SsdTier):
     # It writes nothing in the background, so the group depends on the flush.

@@ -1,12 +1,19 @@
-"""A clean stop of a full cache drops its coldest groups to save the ones in use."""
+"""A clean stop saves the memory. A full cache drops its coldest groups for the ones in use."""
 
+import json
+import os
 import re
+import select
+import signal
+import subprocess
 from hashlib import shake_128
 
 import pytest
+from attrs import evolve
 
 import pinfold
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import PINFOLD
 from tests.support.waiting import wait_until
 
 
@@ -68,3 +75,43 @@ def test_full_local_cache_keeps_its_used_chunks(tmp_path, ssd):
         serve(cache, OLD[:24] + RECENT + RECENT)
     with pinfold.LocalCache(**options) as cache:
         assert count_usable(cache, RECENT) == 32
+
+
+@pytest.mark.processes
+def test_local_cluster_waits_for_a_flush_beyond_its_stop_timeout():
+    options = ClusterOptions(nodes=("n1",), stores=(), values={"node.dram": "4MiB"})
+    with ChaosCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        serve(cache, RECENT[:1])
+        fault = cluster.hang_disk("n1")
+        reports = []
+
+        def resume_disk_later(node, groups_left):
+            reports.append((node, groups_left))
+            if len(reports) == 3:
+                fault.heal()
+
+        cluster.on_flush = resume_disk_later
+        cluster.options = evolve(options, stop_ms=500)
+        assert cluster.terminate("n1") == 0
+        assert reports[:3] == [("n1", 8)] * 3
+        cluster.options = options
+        cluster.restart("n1")
+        wait_until(lambda: count_usable(cache, RECENT[:1]) == 8)
+
+
+@pytest.mark.processes
+def test_second_signal_to_up_ends_its_nodes(tmp_path):
+    command = [PINFOLD, "--json", "up", "--nodes=1", "--dram=4MiB", f"--data={tmp_path}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up:
+        try:
+            pid = json.loads(up.stdout.readline())["nodes"]["n1"]["pid"]
+            exited = os.pidfd_open(pid)
+            os.kill(pid, signal.SIGSTOP)  # it would wake and flush when `up` exits
+            up.send_signal(signal.SIGINT)
+            up.send_signal(signal.SIGTERM)
+            assert up.wait(30) < 0
+        finally:
+            up.kill()
+    wait_until(lambda: select.select([exited], [], [], 0)[0], "the node has exited")
+    os.close(exited)
+    assert "stopping" not in (tmp_path / "logs" / "n1.log").read_text()

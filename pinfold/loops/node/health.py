@@ -13,7 +13,7 @@ Each symptom, its threshold and the cluster's response:
 - `disk is slow or hung`, `is full`, `returns I/O errors`: I/O waits for 2 s, a put finds no space,
   or reads of three copies fail. The node gets no new copies. If no I/O completes for 2 s or reads
   fail, its SSD chunks are misses.
-- `disk refuses writes`: See `write_monitor.py`. A disk that completes no I/O for 10 s is treated
+- `disk refuses writes`: See `write_monitor.py`. A disk that makes no progress for 10 s is treated
   alike. The node gets new copies only if too few others can, and keeps them in memory.
 - `store ... refuses writes`: See `write_monitor.py`. The response is as for the next symptom.
 - `store ... is slow or hung`, `is full`, `returns I/O errors`: No probe succeeds for 2 s, or I/O
@@ -95,6 +95,8 @@ class FailureDetector:
         self._operations: dict[int, tuple[NodeName, int]] = {}
         self._listings: dict[int, NodeName] = {}
         self._last_progress_ms: dict[NodeName, int] = {}
+        self._last_disk_write_ms = 0
+        self._written_pieces = 0
         # For each disk or shared store, a description of its last problem and when it was seen.
         self._storage_symptoms: dict[NodeName, tuple[str, int]] = {}
         # Send time of the oldest unanswered read, by node address.
@@ -157,6 +159,8 @@ class FailureDetector:
             if medium is not None:
                 self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
+                if medium == DISK and reason is None and type(event) is not events.BlocksLoaded:
+                    self._last_disk_write_ms = now
                 reason = None if is_at_limit else reason  # the medium is not at fault
                 self.disk_errors += reason is Reason.FAILED and medium == DISK
                 # Report a full disk only if it made a request fail. Otherwise the disk merely has
@@ -172,6 +176,17 @@ class FailureDetector:
                     self._is_disk_hung = False
                 elif self._do_disk_reads_fail():
                     self._storage_symptoms[DISK] = "returns I/O errors", now
+
+    def find_last_disk_write_ms(self) -> int:
+        """Return when the disk last completed a write or a deletion, or a piece of a large write.
+
+        On a slow disk, a whole group or batch can take longer than any limit on silence.
+        """
+        pieces = getattr(self._storage_io, "written_pieces", 0)
+        if pieces != self._written_pieces:
+            self._written_pieces = pieces
+            self._last_disk_write_ms = self._now()
+        return self._last_disk_write_ms
 
     def _probe_store(self, store: NodeName) -> None:
         """Look up an object that cannot exist. A working store reports it as lost."""
@@ -280,7 +295,9 @@ class FailureDetector:
             for medium, since_ms in oldest.items()
         }
         self._is_disk_hung = silent.get(DISK, 0) >= STALL_MS
-        if silent.get(DISK, 0) >= HUNG_MS:
+        unresponsive_ms = min(silent.get(DISK, 0), now - self.find_last_disk_write_ms())
+        # A refusal would end a stopping node's flush for good. That has its own limit on silence.
+        if unresponsive_ms >= HUNG_MS and self._machine.state.flush_queue is None:
             self.writes.note_refusal(DISK, "it does not respond")
         stalled = {
             medium: now - since_ms

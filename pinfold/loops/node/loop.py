@@ -8,8 +8,8 @@ At startup, the node reads the header of each file on its disk, or after a clean
 Every completely published copy becomes an `InstanceFound` before the first `Tick` registers the
 node. Contents are verified when they are read.
 
-On a stop request, the node flushes its memory-only copies to SSD for at most `Limits.stop_ms`, and
-keeps serving meanwhile.
+On a stop request, the node flushes its memory-only copies to SSD for as long as that advances
+(`stopping.py`), and keeps serving meanwhile.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from pinfold.loops.logs import Log
 from pinfold.loops.node.health import DISK, FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
 from pinfold.loops.node.sender import ReportBatcher, StreamRouter
+from pinfold.loops.node.stopping import UNFLUSHED, StopTimer
 from pinfold.loops.node_problems import make_problem_counters
 from pinfold.loops.roles import Roles
 from pinfold.loops.stats import (
@@ -109,8 +110,8 @@ class PolledStorageIO(ByteWork, Protocol):
 class Limits:
     """Limits of the node loop, in addition to the state machine's configuration."""
 
-    stop_ms: int = 20_000
-    """How long a stopping node may flush its memory to SSD. 0 disables the flush."""
+    stop_ms: int = 86_400_000
+    """How long a stop may take even if its flush advances. 0 disables the flush."""
     ephemeral: bool = False
     """Whether the disk may be empty after a restart.
 
@@ -150,8 +151,12 @@ class NodeLoop:
         self.machine = machine
         self.log = log
         self.stats = NodeStats()
-        self.may_have_readers: Callable[[], bool] = return_false
-        """Whether a stop should wait for readers that have not sent their requests yet."""
+        self.is_still_needed: Callable[[], bool] = return_false
+        """Whether a stop should go on after its flush, within the same limits."""
+        self.is_stop_cut_short: Callable[[], bool] = return_false
+        """Whether a stop must end now."""
+        self.flush_log_level = "info"
+        """The level at which a long flush logs its progress."""
         self._flow_control = flow_control
         self._is_verbose = log.is_enabled("debug")
         self._streams = streams
@@ -186,7 +191,7 @@ class NodeLoop:
         self._last_seen_ms = dict.fromkeys(machine.config.directories, self.now())
         """When each directory last sent a message, or was last logged as silent."""
         self._awake_ms = self.now()
-        self._stop_deadline_ms: int | None = None
+        self._stop: StopTimer | None = None
 
     def now(self) -> int:
         """Return the state machine's time in milliseconds."""
@@ -301,13 +306,13 @@ class NodeLoop:
         """
         self._process_input()
         state = self.machine.state
-        if state.fenced and self._stop_deadline_ms is None:
+        if state.fenced and self._stop is None:
             self._log_fencing_reason()
             return 5
-        if self._stop_deadline_ms is None:
+        if self._stop is None:
             if not self._host.stop_reason:
                 return None
-            self._stop_deadline_ms = self.now() + self._limits.stop_ms
+            self._stop = StopTimer(self.now(), self._limits.stop_ms)
             self.log.info(
                 "stopping",
                 reason=self._host.stop_reason,
@@ -316,8 +321,10 @@ class NodeLoop:
             if self._limits.stop_ms:
                 self.step(events.EndAsked())
             self._flush_outputs()
-        is_needed = not is_flush_complete(state) or self.may_have_readers()
-        if is_needed and not state.fenced and self.now() < self._stop_deadline_ms:
+        self._follow_flush(self._stop)
+        is_needed = not is_flush_complete(state) or self.is_still_needed()
+        has_time = self.now() < self._stop.deadline_ms and not self.is_stop_cut_short()
+        if is_needed and has_time and not state.fenced:
             return None
         unflushed = len(list_memory_only_copies(state))
         if unflushed:
@@ -331,6 +338,14 @@ class NodeLoop:
         self.driver.flush()
         self._save_index()
         return 0
+
+    def _follow_flush(self, stop: StopTimer) -> None:
+        """Extend a stop whose flush advances, and report that to the supervisor and the log."""
+        if stop.try_extend(self._detector.find_last_disk_write_ms()):
+            report_progress()
+        if stop.take_report_turn(self.now()) and not is_flush_complete(self.machine.state):
+            left = len(list_memory_only_copies(self.machine.state))
+            self.log.write_line(self.flush_log_level, "flushing to SSD", {"groups_left": left})
 
     def _save_index(self) -> None:
         """Let the disk save its headers for the next start, unless it could hang."""
@@ -362,11 +377,7 @@ class NodeLoop:
         throttled = self._isolation.throttle.next_wakeup_ms
         if throttled is not None:
             alarm = throttled if alarm is None else min(alarm, throttled)
-        return (
-            alarm
-            if self._stop_deadline_ms is None or alarm is None
-            else min(alarm, self._stop_deadline_ms)
-        )
+        return alarm if self._stop is None or alarm is None else min(alarm, self._stop.deadline_ms)
 
     def _process_input(self) -> None:
         wire = self._wire
@@ -591,6 +602,9 @@ class NodeLoop:
         if kind in (requests.Read, requests.Write) and self._detector.needs_hung_disk(event):
             self._refuse_request(event.client, event, Refusal("TierFailed", "the disk is hung"))
             return
+        if kind is requests.Write and self._stop and not self._stop.accepts_writes(now_us // 1_000):
+            self._refuse_request(event.client, event, Refusal("TierFailed", "the node is stopping"))
+            return
         if kind is events.WorkFailed and not self._is_store_miss(event):
             self.log.warn_rate_limited(
                 event.reason.name, "storage I/O failed", copy=event.copy, detail=event.detail
@@ -638,7 +652,7 @@ class NodeLoop:
 
     def unready_reason(self) -> str:
         """Return why the node is not ready to serve, or "" if it is."""
-        if self._stop_deadline_ms is not None or self.machine.state.fenced:
+        if self._stop is not None or self.machine.state.fenced:
             return "shutting down"
         registered = all(link.registered for link in self.machine.state.links.values())
         return (
@@ -657,6 +671,8 @@ class NodeLoop:
             **(self._streams.collect_counters() if self._streams else {}),
             **describe_readiness(self.unready_reason()),
         }
+        if self._stop is not None:
+            counters[UNFLUSHED] = len(list_memory_only_copies(self.machine.state))
         silent = self._detector.list_silent_nodes()
         links = [f"node {self.machine.config.name} <-> node {address}" for address in silent]
         problems = [self._find_socket_problem(), self._detector.find_resource_problem()]

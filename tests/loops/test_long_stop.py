@@ -1,0 +1,151 @@
+"""A node's stop on a slow or hung disk, in virtual time."""
+
+import io
+from collections import deque
+
+import pytest
+from attrs import evolve
+
+from pinfold.core.effects import CloneInstance
+from pinfold.core.ids import CopyId, Tier
+from pinfold.core.node.state import TierRoom
+from pinfold.core.requests import NodeRefused, Write
+from pinfold.loops.logs import Log
+from pinfold.loops.node.loop import Limits, NodeLoop
+from pinfold.system.progress import watch_progress
+from tests.support.node_harness import NodeHarness, make_config
+
+GROUPS = 6
+NEVER = 10**9
+
+
+class StoppingNode:
+    """The host, transport and disk of a node that has received SIGTERM.
+
+    The disk writes one group per `group_ms`, and one of its pieces per `piece_ms`.
+    """
+
+    stop_reason = "SIGTERM"
+    fds = ready_fds = ()
+
+    def __init__(self, group_ms, piece_ms=NEVER, **limits):
+        tiers = TierRoom(Tier.DRAM, 64), TierRoom(Tier.SSD, 64, slab=False)
+        self.harness = NodeHarness(evolve(make_config(), tiers=tiers, jobs_max=2))
+        self.harness.register()
+        for number in range(GROUPS):
+            self.harness.put(CopyId(0, number + 1, 0), str(number))
+        self.now_ms = 0
+        self.sent = []
+        self.written = []
+        self.log = io.StringIO()
+        self.disk = SlowDisk(self, group_ms, piece_ms)
+        self.loop = NodeLoop(
+            self.harness.node,
+            self,
+            self,
+            self.disk,
+            Log("node", stream=self.log),
+            folders={},
+            found=deque(),
+            retry_unreadable=list.clear,
+            limits=Limits(**limits),
+        )
+        self.counters = {}
+
+    def clock_us(self):
+        return self.now_ms * 1_000
+
+    def poll(self, *_):
+        self.now_ms += 100
+        return []
+
+    def send(self, _target, message):
+        self.sent.append(message)
+
+    def on_readable(self, _ready):
+        pass
+
+    def unreachable(self):
+        return []
+
+    take_problems = unreachable
+
+    def run_until(self, until_ms=600_000):
+        while self.now_ms < until_ms and self.loop.run_once() is None:
+            pass
+
+
+class SlowDisk:
+    def __init__(self, node, group_ms, piece_ms):
+        self.node = node
+        self.group_ms = group_ms
+        self.piece_ms = piece_ms
+        self.waiting = deque()
+
+    @property
+    def written_pieces(self):
+        return self.node.now_ms // self.piece_ms
+
+    def fileno(self):
+        return -1
+
+    def submit(self, work):
+        if isinstance(work, CloneInstance):
+            self.waiting.append(work)
+
+    def poll(self):
+        node = self.node
+        if not self.waiting or node.now_ms < (len(node.written) + 1) * self.group_ms:
+            return []
+        node.written.append(self.waiting.popleft())
+        return [node.harness.perform_io(node.written[-1])]
+
+
+@pytest.mark.parametrize(
+    ("group_ms", "piece_ms"), [(9_000, NEVER), (19_000, NEVER), (45_000, 5_000)]
+)
+def test_flush_lasts_while_the_disk_advances(group_ms, piece_ms):
+    node = StoppingNode(group_ms, piece_ms)
+    node.run_until()
+    assert len(node.written) == GROUPS
+    assert node.now_ms <= GROUPS * group_ms + 200
+    assert "lost" not in node.log.getvalue()
+
+
+@pytest.mark.parametrize("works_ms", [0, 27_000])
+def test_hung_disk_ends_the_stop_after_20_s(works_ms):
+    node = StoppingNode(9_000)
+    node.run_until(works_ms)
+    node.disk.group_ms = NEVER
+    node.run_until()
+    assert works_ms + 20_000 <= node.now_ms <= works_ms + 20_200
+    assert "groups not flushed to SSD are lost" in node.log.getvalue()
+
+
+@pytest.mark.parametrize("limit_ms", [20_000, 31_000])
+def test_stop_limit_ends_a_flush_that_advances(limit_ms):
+    node = StoppingNode(9_000, stop_ms=limit_ms)
+    node.run_until()
+    assert limit_ms <= node.now_ms <= limit_ms + 200
+
+
+def test_long_flush_reports_to_the_log_and_the_supervisor():
+    node = StoppingNode(9_000)
+    reported_ms = []
+    with watch_progress(lambda: reported_ms.append(node.now_ms)):
+        node.run_until(2_900)
+        assert "flushing" not in node.log.getvalue()
+        node.run_until(20_000)
+    lines = [line for line in node.log.getvalue().splitlines() if "flushing" in line]
+    assert [line.rpartition("groups_left=")[2] for line in lines] == list("665554")
+    assert reported_ms == [9_000, 18_000]
+
+
+@pytest.mark.parametrize(("after_ms", "is_refused"), [(19_000, False), (21_000, True)])
+def test_long_stop_refuses_writes_that_would_prolong_it(after_ms, is_refused):
+    node = StoppingNode(9_000)
+    node.run_until(after_ms)
+    node.loop.step(Write("client", "token", CopyId(0, 99, 0), (0,), (0,)))
+    node.loop.run_once()
+    details = [each.refusal.detail for each in node.sent if type(each) is NodeRefused]
+    assert ("the node is stopping" in details) is is_refused
