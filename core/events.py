@@ -93,7 +93,8 @@ class StoreListed:
 class WorkFailed:
     """The storage operation with this `job` number has failed.
 
-    `reason` is FAILED, CORRUPT, LOST (the data does not exist) or NO_SPACE.
+    `reason` is FAILED, CORRUPT, LOST (the data does not exist) or NO_SPACE. It is CANCELLED, with
+    `is_at_limit`, if the operation was dropped because it had waited longer than its caller.
     """
 
     job: int

@@ -23,6 +23,12 @@ QUEUED = "queued"
 is queued at the node and will still be answered.
 """
 
+GIVEN_UP = -1
+"""The `Read.left_ms` that withdraws the earlier read with the same token. It has no response.
+
+Such a read names no blocks, so a node that does not know this value only refuses it.
+"""
+
 STREAM_OWNER = "stream:"
 """Starts `Acquire.owner` of the guards that a node takes for its own streams."""
 
@@ -89,6 +95,11 @@ class Read:
     """
     span: int = added_field(0)
     """In the first request of a read inside a run, the blocks of all its requests. Otherwise 0."""
+    left_ms: int = added_field(0)
+    """How long the caller still waits, or 0 if that is unknown. The node then drops the read.
+
+    The sender's event loop sets it for each send, so that it is in no state machine's state.
+    """
 
 
 @define

@@ -9,7 +9,7 @@ nothing.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from attrs import define, field
@@ -121,6 +121,18 @@ class Throttle:
                 self.next_wakeup_ms = min(due, self.next_wakeup_ms or self._sweep_ms)
             elif bucket.credit == BURST:
                 del self.buckets[tenant]
+
+    def iter_queued_requests(self) -> Iterator[tuple[Peer, Any]]:
+        for bucket in self.buckets.values():
+            for (source, _), (message, _, _) in bucket.queue.items():
+                if message is not None:
+                    yield source, message
+
+    def cancel_requests(self, requests: Collection[tuple[Peer, str]]) -> None:
+        """Remove the queued requests with these sources and tokens."""
+        for bucket in self.buckets.values():
+            for key in bucket.queue.keys() & requests:
+                del bucket.queue[key]
 
     def _refill_bucket(self, tenant: str, bucket: _TokenBucket, now: int) -> int:
         """Add the credit earned since the last refill, and return the tenant's share."""

@@ -35,14 +35,14 @@ from pinfold.core.client.calls import (
     SendApart,
 )
 from pinfold.core.client.sequencing import is_release_command
-from pinfold.core.client.state import ClientConfig
+from pinfold.core.client.state import ClientConfig, Exchange
 from pinfold.core.commands import Command
 from pinfold.core.driver import Driver
 from pinfold.core.errors import Refusal
 from pinfold.core.events import ClientMessage, PeerReturned, Tick
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import CopyId, Peer
-from pinfold.core.requests import Blocks, HaveRead, Read, Write
+from pinfold.core.ids import NO_COPY, CopyId, Peer
+from pinfold.core.requests import GIVEN_UP, Blocks, HaveRead, Read, Write
 from pinfold.loops.client.fallbacks import FallbackLog
 from pinfold.loops.client.future import CallFailed as CallFailed
 from pinfold.loops.client.future import CallFuture as CallFuture
@@ -376,6 +376,7 @@ class ClientLoop(CallSubmitter):
         if not self._should_exit():
             return None
         self._report_local_reads()  # report the final reads too
+        self._withdraw_reads(self._list_pending_reads())
         return 0
 
     def _accept_blocks(self, source: Peer, response: Blocks) -> bool:
@@ -393,6 +394,8 @@ class ClientLoop(CallSubmitter):
     def _drain_inbox(self) -> None:
         with self._lock:
             events, self._inbox = self._inbox, deque()
+        has_cancel = CancelCall in map(type, events)
+        reads = self._list_pending_reads() if has_cancel else ()
         calls: list[Call] = []
         for event in events:
             if isinstance(event, Call):
@@ -404,6 +407,9 @@ class ClientLoop(CallSubmitter):
             else:
                 self._start_calls(calls)
                 self.driver.handle(event, self._clock_ms())
+        if reads:
+            exchanges = self.machine.state.exchanges
+            self._withdraw_reads([read for read in reads if read.token not in exchanges])
         if self._windows.batches:
             started, expired = self._windows.take_ready_calls(self._clock_ms())
             calls += started
@@ -416,6 +422,16 @@ class ClientLoop(CallSubmitter):
                     ),
                 )
         self._start_calls(calls)
+
+    def _list_pending_reads(self) -> list[Exchange]:
+        exchanges = self.machine.state.exchanges.values()
+        return [exchange for exchange in exchanges if type(exchange.message) is Read]
+
+    def _withdraw_reads(self, reads: list[Exchange]) -> None:
+        """Tell the nodes that these reads have ended before their timeouts."""
+        for read in reads:
+            withdrawal = Read(self.config.client, read.token, NO_COPY, (), left_ms=GIVEN_UP)
+            self._wire.send(read.target, withdrawal)
 
     def _switch_to_redeployed_cluster(self, peer: str) -> None:
         """Handle a directory address that now belongs to a different cluster.
@@ -518,6 +534,8 @@ class ClientLoop(CallSubmitter):
         """
         if self._fallbacks and type(message) in (Read, Write):
             self._fallbacks.on_transfer(target)
+        if type(message) is Read:
+            message = self._add_time_left(message)
         try:
             traced = self._attach_trace(message) if self._spans else message
             if self._streams is None or type(message) not in (Read, Write):
@@ -546,6 +564,15 @@ class ClientLoop(CallSubmitter):
                 self._refuse_waiting_calls(message, Refusal("TooLarge", str(error)))
             else:
                 self._fail_waiting_calls(message, error)
+
+    def _add_time_left(self, read: Read) -> Read:
+        """Tell the node how long the read's call still waits."""
+        state = self.machine.state
+        exchange = state.exchanges.get(read.token)
+        record = state.calls.get(exchange.owner) if exchange else None
+        if record is None:
+            return read
+        return evolve(read, left_ms=max(1, record.deadline - self._clock_ms()))
 
     def _refuse_waiting_calls(self, message: Any, refusal: Refusal) -> None:
         # Only a write can have taken effect by the time that its stream fails.

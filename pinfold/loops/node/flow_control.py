@@ -149,6 +149,12 @@ class FlowControl:
     def queued_reads(self) -> int:
         return sum(map(len, [*self._reads.values(), *self.relayed.queues.values()]))
 
+    def iter_queued_reads(self) -> Iterator[tuple[Peer, Read]]:
+        for client, reads in self._reads.items():
+            yield from [(client, read) for read in reads.values()]
+        for (_, client), reads in self.relayed.queues.items():
+            yield from [(client, read) for read in reads.values()]
+
     def enqueue_read(self, source: Peer, read: Read) -> None:
         """Queue a read. A retry replaces the original request."""
         if relay := find_relay(self._machine.state, read.copy):

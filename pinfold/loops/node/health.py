@@ -129,7 +129,15 @@ class FailureDetector:
             )
         elif type(message) is requests.Read:
             self._read_sent_ms.setdefault(target, self._now())
+            message = self._add_time_left(message)
         self._wire.send(target, message)
+
+    def _add_time_left(self, read: requests.Read) -> requests.Read:
+        """Tell the source of a fetch how long this node still waits."""
+        state = self._machine.state
+        if (copy := state.fetch_tokens.get(read.token)) is None:
+            return read
+        return evolve(read, left_ms=max(1, state.jobs[copy].deadline - self._now()))
 
     def on_message(self, source: Peer, message: Any) -> None:
         kind = type(message)
@@ -151,7 +159,9 @@ class FailureDetector:
                 self._listings[operation.job] = operation.store
             elif (medium := find_storage_medium(operation)) is not None:
                 self._operations[operation.job] = medium, now
-        if type(event) in COMPLETION_TYPES:
+        if type(event) is events.WorkFailed and event.reason is Reason.CANCELLED:
+            self._operations.pop(event.job, None)  # it never ran, so it shows nothing of its medium
+        elif type(event) in COMPLETION_TYPES:
             medium, _ = self._operations.pop(event.job, (self._listings.pop(event.job, None), 0))
             self.resource_errors += (is_at_limit := getattr(event, "is_at_limit", False))
             if is_at_limit:

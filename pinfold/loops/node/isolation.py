@@ -22,7 +22,7 @@ group is sent at line rate.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import Any, Final
 
@@ -144,6 +144,23 @@ class TenantIsolation:
             _, _, source, request = heappop(self.background)
             budget -= self._sum_block_bytes(request)
             yield source, request
+
+    def iter_queued_reads(self) -> Iterator[tuple[Peer, Read]]:
+        """Yield the reads that wait for their tenant's limit, or as background work."""
+        yield from self.throttle.iter_queued_requests()
+        for _, _, source, request in self.background:
+            if type(request) is Read:
+                yield source, request
+
+    def cancel_reads(self, reads: list[tuple[Peer, Read]]) -> None:
+        cancelled = {(source, read.token) for source, read in reads}
+        self.throttle.cancel_requests(cancelled)
+        self.background = [
+            (due_ms, arrival, source, request)
+            for due_ms, arrival, source, request in self.background
+            if (source, request.token) not in cancelled
+        ]
+        heapify(self.background)
 
     def prioritize_io(self, operation: Transfer) -> tuple[int, bool]:
         """Return a storage operation's scheduling delay, and whether it is a low-priority write.

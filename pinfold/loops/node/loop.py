@@ -15,7 +15,7 @@ On a stop request, the node flushes its memory-only copies to SSD for as long as
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from attrs import frozen
@@ -40,6 +40,7 @@ from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
 from pinfold.loops.node.health import DISK, FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
+from pinfold.loops.node.late_reads import ReadDeadlines
 from pinfold.loops.node.sender import ReportBatcher, StreamRouter
 from pinfold.loops.node.stopping import UNFLUSHED, StopTimer
 from pinfold.loops.node_problems import make_problem_counters
@@ -96,10 +97,12 @@ class PolledStorageIO(ByteWork, Protocol):
     """A storage I/O port whose completions are polled. `fileno` is readable when some are ready.
 
     `on_timing` receives each operation with its queueing time and its duration, in microseconds.
+    The port may fail the `abandoned_jobs` that it has not started.
     """
 
     on_timing: Callable[[Transfer, int, int], None] | None
     urgency: Callable[[Transfer], tuple[int, bool]] | None
+    abandoned_jobs: Container[int]
 
     def poll(self) -> Sequence[events.Completion]: ...
 
@@ -160,8 +163,10 @@ class NodeLoop:
         self._flow_control = flow_control
         self._is_verbose = log.is_enabled("debug")
         self._streams = streams
+        self._read_deadlines = ReadDeadlines()
         if streams is not None:
             streams.step = self.step
+            streams.on_read_orphaned = self._on_read_orphaned
         self._sender = ReportBatcher(StreamRouter(wire, streams) if streams else wire, log)
         self._detector = FailureDetector(
             machine, self._sender, lambda: host.clock_us() // 1_000, storage_io
@@ -399,6 +404,9 @@ class NodeLoop:
         now = self.stats.iteration_us // 1_000
         for count, (source, message) in enumerate(messages, 1):
             if type(message) is requests.Read:
+                self._read_deadlines.note_arrival(source, message, now)
+                if message.left_ms == requests.GIVEN_UP:
+                    continue
                 if not isolation.tenant_limits or isolation.try_admit_read(
                     source, message, self._get_sender_tenant(source), now
                 ):
@@ -411,6 +419,8 @@ class NodeLoop:
                 self._on_message(source, message)
             if count % MESSAGES_MAX == 0:
                 self._run_storage_io()
+        if self._read_deadlines.is_sweep_due(now):
+            self._drop_late_reads(now)
         if isolation.throttle.buckets:
             for source, message in isolation.throttle.take_admitted_requests(now):
                 self._schedule_read(source, message, now)
@@ -433,6 +443,25 @@ class NodeLoop:
             self._start_admitted_reads()
             self._flush_outputs()
             self._flow_control.send_progress_notices(self.now())
+
+    def _on_read_orphaned(self, client: Peer, token: str) -> None:
+        self._read_deadlines.note_stream_end(client, token, self.now())
+
+    def _drop_late_reads(self, now: int) -> None:
+        """Remove the reads whose callers have given up from every queue."""
+        flow_control = self._flow_control
+        queued = list(self._isolation.iter_queued_reads())
+        if flow_control is not None:
+            queued += flow_control.iter_queued_reads()
+        late_reads, late_jobs = self._read_deadlines.sweep(self.machine.state, queued, now)
+        self._storage_io.abandoned_jobs = late_jobs
+        if late_reads:
+            self._isolation.cancel_reads(late_reads)
+        for client, read in late_reads:
+            if flow_control is not None:
+                flow_control.cancel_read(client, read.token)
+            # A stream needs a response to each of its reads.
+            self._refuse_request(client, read, Refusal("Overloaded", "the read has timed out"))
 
     def _start_admitted_reads(self) -> None:
         if self._flow_control is not None:
@@ -605,7 +634,7 @@ class NodeLoop:
         if kind is requests.Write and self._stop and not self._stop.accepts_writes(now_us // 1_000):
             self._refuse_request(event.client, event, Refusal("TierFailed", "the node is stopping"))
             return
-        if kind is events.WorkFailed and not self._is_store_miss(event):
+        if kind is events.WorkFailed and not self._is_routine_failure(event):
             self.log.warn_rate_limited(
                 event.reason.name, "storage I/O failed", copy=event.copy, detail=event.detail
             )
@@ -627,8 +656,10 @@ class NodeLoop:
         if kind not in ROUTINE_EVENTS or self._is_verbose:
             self._log_step(event, ready)
 
-    def _is_store_miss(self, failure: events.WorkFailed) -> bool:
-        """No guard covers a shared store's object, so an eviction may delete it during a read."""
+    def _is_routine_failure(self, failure: events.WorkFailed) -> bool:
+        if failure.reason is Reason.CANCELLED:
+            return True
+        # No guard covers a shared store's object, so an eviction may delete it during a read.
         op = self.machine.state.ops.get(failure.job)
         return failure.reason is Reason.LOST and op is not None and op.reads_shared_store
 

@@ -40,6 +40,7 @@ from pinfold.loops.node.stream_slots import NO_REPLY, GuardedSlots
 from pinfold.loops.node.stream_threads import Ended, Outgoing, Pacer, Report, Round, ServedStream
 from pinfold.loops.streams.jobs import ThreadWorkers
 from pinfold.loops.streams.pool import CHECK_MS, StreamPool
+from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic_ms
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
@@ -87,6 +88,8 @@ class NodeStreams:
         self._machine = machine
         self._flow = flow
         self._dram = dram
+        self.on_read_orphaned: Callable[[Peer, str], None] = do_nothing
+        """Receives the client and the token of each unanswered read whose stream has ended."""
         self._slots = GuardedSlots(machine, dram, self._step_machine) if dram else None
         self._slab = dram.open_for_writing() if dram else -1
         self._threads: dict[ServedStream, Thread] = {}
@@ -346,6 +349,7 @@ class NodeStreams:
             if target.served is served:
                 del self._reply_targets[client, token]
                 self._flow.cancel_read(served.client, token)
+                self.on_read_orphaned(served.client, token)
 
     def _find_rank(self, request: Read | Write) -> int | None:
         isolation = self._flow.isolation

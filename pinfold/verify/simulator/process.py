@@ -7,7 +7,7 @@ therefore sends nothing. `outputs_until_crash` simulates a crash between two out
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any
 
@@ -211,6 +211,7 @@ class SimExecutor:
         self._count = 0
         self.on_timing: Callable[[Transfer, int, int], None] | None = None
         self.urgency: Callable[[Transfer], tuple[int, bool]] | None = None
+        self.abandoned_jobs: Container[int] = ()
 
     def submit(self, work: Transfer) -> None:
         self._queue_output(self._schedule_operation, work)
