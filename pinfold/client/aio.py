@@ -35,6 +35,7 @@ from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, star
 from pinfold.client.cuda_binding import bind_caller_cuda_streams
 from pinfold.client.options import ClientOptions
 from pinfold.client.promotion_wait import PromotionWait
+from pinfold.client.views import release_view
 from pinfold.client.writer import WRITE_WINDOW, SteppedWriter
 from pinfold.core import answers
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
@@ -187,7 +188,7 @@ class AsyncConnection(ConnectionBase):
         while wait.is_waiting:
             await asyncio.sleep(wait.pause_s)
             await run_in_thread(wait.advance)
-        batch = RequestBatch(requests, local)
+        batch = RequestBatch(requests, local, self._refusal_log)
         for remote, remaining_ms in batch.iter_rounds(self.config, timeout_ms - wait.waited_ms):
             batch.record(remote, await self._run_requests_remotely(remote, remaining_ms))
         return batch.results
@@ -349,9 +350,16 @@ class AsyncConnection(ConnectionBase):
             if isinstance(request.op, GetGroup)
             else None
         )
-        yield await self._run_request(request, timeout_ms) if local_view is None else local_view[0]
-        if local_view is not None and not local_view[1]():
-            raise calls.make_stale_view_error(local_view[0])
+        if local_view is None:
+            yield await self._run_request(request, timeout_ms)
+            return
+        got, is_still_valid = local_view
+        try:
+            yield got
+        finally:
+            release_view(got)
+        if not is_still_valid():
+            raise calls.make_stale_view_error(got)
 
     async def begin(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import groupby
@@ -17,6 +18,23 @@ from pinfold.system.clock import monotonic_ms
 T = TypeVar("T")
 LOAD_CHUNKS_MAX: Final = 128
 """The most chunks in one `GetChunks`, so that a long batch can start gradually (`windows.py`)."""
+LOG: Final = logging.getLogger("pinfold.client")
+PERMANENT_REASONS: Final = frozenset({"Forbidden", "TooLarge", "BadRequest"})
+"""The refusals that last until the caller changes its access key, its settings or its requests."""
+
+
+class RefusalLog:
+    """Logs each kind of permanent refusal once, because a batch returns it and raises nothing."""
+
+    def __init__(self) -> None:
+        self._logged: set[tuple[str, str]] = set()
+
+    def record(self, failed: CallFailed) -> None:
+        refusal = failed.refusal
+        kind = refusal.reason, refusal.check
+        if refusal.reason in PERMANENT_REASONS and kind not in self._logged:
+            self._logged.add(kind)
+            LOG.warning("pinfold: an item of a batch was refused, as a retry would be: %s", failed)
 
 
 class RequestBatch(Generic[T]):
@@ -25,7 +43,10 @@ class RequestBatch(Generic[T]):
     `local` has the result of each request that this host's memory has served, and otherwise None.
     """
 
-    def __init__(self, requests: Sequence[Request[T]], local: list[T | None]) -> None:
+    def __init__(
+        self, requests: Sequence[Request[T]], local: list[T | None], log: RefusalLog
+    ) -> None:
+        self._log = log
         self.results = cast("list[T | CallFailed]", list(local))
         positions = [position for position, got in enumerate(local) if got is None]
         self._remote = [requests[position] for position in positions]
@@ -52,6 +73,8 @@ class RequestBatch(Generic[T]):
                 results = outcome
             for result in results:
                 self.results[next(self._unanswered)] = result
+                if type(result) is CallFailed:
+                    self._log.record(result)
 
 
 def _join_reads(requests: list[Request[Any]]) -> list[Request[Any]]:
