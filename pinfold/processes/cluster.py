@@ -36,6 +36,7 @@ from pinfold.processes import local_etcd, probe
 from pinfold.processes.probe import find_free_port
 from pinfold.processes.stopping import fetch_unflushed_count, wait_while_flushing
 from pinfold.settings.keys import key_file_path, make_cluster_keys
+from pinfold.settings.schema import StoreSettings
 from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
 from pinfold.system.callbacks import do_nothing
@@ -445,18 +446,20 @@ class LocalCluster:
         The file is replaced atomically, so that no reader sees a partial one.
         """
         values = self.config.explicit_values | load(self.options.values).explicit_values
-        # Unset settings are left out, because an older release may not know them.
+        # Unset settings are left out, because an older release may not know them. A default
+        # capacity would look like a request to shrink the store.
         values |= {
             path: value
             for path, value in self.config.values.items()
             if path.startswith("stores.") and value not in ("", ())
+            if path not in self.config.settings.default_sizes
         }
         for name in self.options.stores:
             values.setdefault(f"stores.{name}.overflow", values.get("directory.spill", False))
             values.setdefault(f"stores.{name}.path", self.data / "stores" / name)
-            values.setdefault(
-                f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity)
-            )
+            capacity_bytes = parse_size_bytes(self.options.store_capacity)
+            if capacity_bytes != StoreSettings().capacity_bytes:
+                values.setdefault(f"stores.{name}.capacity", capacity_bytes)
         # The processes have no metrics endpoints of their own: one endpoint serves the whole
         # cluster.
         values |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}

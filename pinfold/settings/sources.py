@@ -438,7 +438,7 @@ def load(
     adjust_dependent_setting_defaults(values, explicit=collected.values)
     _check_consistency(values, origins)
     _check_backends(values, origins, collected.stores)
-    return Config(_build_settings(values, list(collected.stores)), values, origins)
+    return Config(_build_settings(values, origins, list(collected.stores)), values, origins)
 
 
 _ORDERED_PAIRS: Final = (
@@ -511,7 +511,9 @@ def _check_backends(
             raise ConfigError(f"{origins[options]}: {options}: {error}") from None
 
 
-def _build_settings(values: Mapping[str, Any], stores: list[str]) -> Settings:
+def _build_settings(
+    values: Mapping[str, Any], origins: Mapping[str, str], stores: list[str]
+) -> Settings:
     parts: dict[str, Any] = {}
     for section, cls in SECTIONS.items():
         limits = {spec.field: values[spec.path] for spec in SCHEMA[section].values()}
@@ -526,6 +528,8 @@ def _build_settings(values: Mapping[str, Any], stores: list[str]) -> Settings:
         )
         for name in stores
     }
+    sizes = ["node.ssd", *[f"stores.{name}.capacity" for name in stores]]
+    parts["default_sizes"] = frozenset([path for path in sizes if origins[path] == "default"])
     return Settings(**parts)
 
 

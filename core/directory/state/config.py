@@ -23,6 +23,8 @@ class StoreSpec:
     capacity: int
     overflow: bool = True
     """Whether full nodes spill to this store, if `DirectoryConfig.spill` is set."""
+    may_shrink: bool = True
+    """False if `capacity` is only a default, which must not evict what the store already holds."""
 
 
 @define(frozen=True)

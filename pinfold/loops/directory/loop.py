@@ -50,6 +50,7 @@ from pinfold.loops.broken_links import (
     make_link_counters,
 )
 from pinfold.loops.directory.hit_curve import HitCurve
+from pinfold.loops.directory.store_sizes import check_default_store_sizes
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
@@ -203,6 +204,9 @@ class DirectoryLoop:
         """
         self._store_retry_ms = 0
         self._is_probing_store = False
+        self._first_revision = 0
+        """The revision at which the current term began."""
+        self._checked_adoptions = 0
 
     def now(self) -> int:
         """Return the state machine's time in milliseconds."""
@@ -218,6 +222,7 @@ class DirectoryLoop:
         self._term_started_ms = self.now()
         self._floor = self._identity.floor()
         self._load_state()
+        check_default_store_sizes(self.machine.state, self._config)
         try:
             self._claim_term()
         except (TermEnded, StoreFull) as error:
@@ -285,6 +290,8 @@ class DirectoryLoop:
         self.driver.flush()
         self.has_term = True
         self._term_started_ms = now
+        self._first_revision = state.meta.revision
+        self._checked_adoptions = 0
         self.log = self.log.bind(term=state.meta.term)
         self.log.info(
             "term started",
@@ -454,6 +461,7 @@ class DirectoryLoop:
         if self._throttle.buckets:
             for source, message in self._throttle.take_admitted_requests(now):
                 self._on_message(source, message, now)
+        self._check_adopted_store_sizes()  # before a tick can evict
         alarm = self.driver.alarm if self.has_term else None
         if alarm is not None and alarm <= now:
             self._log_event_and_responses(events.Tick(), self.driver.handle(events.Tick(), now))
@@ -461,6 +469,14 @@ class DirectoryLoop:
             self._commit_and_send()
             self.stats.record_responses("renewal", renewals, self._host.clock_us())
             self.stats.record_responses("answer", others, self._host.clock_us())
+
+    def _check_adopted_store_sizes(self) -> None:
+        """Without its earlier records, a directory learns only from scans what a store holds."""
+        state = self.machine.state
+        adoptions = state.counters.get("copies_adopted", 0)
+        if adoptions != self._checked_adoptions:
+            self._checked_adoptions = adoptions
+            check_default_store_sizes(state, self._config, self._first_revision)
 
     def _apply_rate_limit(self, source: Peer, message: Any, now: int) -> bool:
         """Return True if the message may be processed now, or False if it was queued or refused.

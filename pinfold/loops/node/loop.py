@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from attrs import frozen
 
-from pinfold.backends.tier import Damage, FolderTier, Found, TierError, TierIo
+from pinfold.backends.tier import Damage, FolderTier, Found, TierError, TierIo, TierRefused
 from pinfold.backends.tiers.erasure import Eraser
 from pinfold.core import events, orders, requests
 from pinfold.core.driver import ByteWork, Driver
 from pinfold.core.effects import Instance, Ready, Reply, Transfer
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import COMPLETION_HANDLERS, HANDLERS, Node
 from pinfold.core.node.flushing import (
     is_eviction_count_complete,
@@ -120,6 +120,8 @@ class Limits:
 
     If so, a disk without a mark file is treated as new instead of as not mounted.
     """
+    may_shrink_disk: bool = True
+    """False if the SSD tier's size is only a default. The node then refuses a disk with more."""
 
 
 class NodeLoop:
@@ -203,7 +205,10 @@ class NodeLoop:
         return self._host.clock_us() // 1_000
 
     def start(self) -> None:
-        """Recover the copies on disk and register. Raise TierError if the disk cannot be listed."""
+        """Recover the copies on disk and register.
+
+        Raise TierError if the disk cannot be listed, or holds more than it may keep.
+        """
         if self._name in self._folders:
             self._recover_disk(self._folders[self._name])
         self.step(events.Tick())
@@ -227,6 +232,13 @@ class NodeLoop:
                 reason=damage.sentence,
             )
             self.step(events.InstanceUnread(damage.copy, Tier.SSD))
+        # Once the node has registered, the directory would evict the surplus.
+        if self.machine.state.surplus and not self._limits.may_shrink_disk:
+            stored_bytes = sum([found.spec.slots for found in report.found]) * SLOT_BYTES
+            raise TierRefused(
+                f"the disk holds {stored_bytes} bytes, more than the default of node.ssd: pass "
+                "--ssd with its earlier size, or with a smaller one to evict the rest"
+            )
         self._damaged = report.damaged
         if report.unread:
             self._retry_unreadable([damage.copy for damage in report.unread])
