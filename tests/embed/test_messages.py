@@ -14,6 +14,7 @@ OPERATOR_ADVICE = re.compile(r"`pinfold \w| --\w|\b(node|directory|client)\.[a-z
 NOT_REACHED = {
     "core/directory/records/capacity.py": "names the setting only for a node that has it",
     "pinfold/loops/client/reachability.py": "needs the built-in transport",
+    "pinfold/loops/node/disk_size.py": "needs a disk of default size",
     "pinfold/loops/streams/pool.py": "needs the built-in transport",
 }
 

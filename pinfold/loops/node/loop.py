@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from attrs import frozen
 
-from pinfold.backends.tier import Damage, FolderTier, Found, TierError, TierIo, TierRefused
+from pinfold.backends.tier import Damage, FolderTier, Found, TierError, TierIo
 from pinfold.backends.tiers.erasure import Eraser
 from pinfold.core import events, orders, requests
 from pinfold.core.driver import ByteWork, Driver
 from pinfold.core.effects import Instance, Ready, Reply, Transfer
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, NodeName, Peer, Reason, Tier
+from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason, Tier
 from pinfold.core.node import COMPLETION_HANDLERS, HANDLERS, Node
 from pinfold.core.node.flushing import (
     is_eviction_count_complete,
@@ -38,6 +38,7 @@ from pinfold.core.node.state import find_spec
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.host import POLL_MS_MAX, Host
 from pinfold.loops.logs import Log
+from pinfold.loops.node.disk_size import check_default_disk_size
 from pinfold.loops.node.health import DISK, FailureDetector
 from pinfold.loops.node.isolation import TenantIsolation
 from pinfold.loops.node.late_reads import ReadDeadlines
@@ -232,13 +233,8 @@ class NodeLoop:
                 reason=damage.sentence,
             )
             self.step(events.InstanceUnread(damage.copy, Tier.SSD))
-        # Once the node has registered, the directory would evict the surplus.
-        if self.machine.state.surplus and not self._limits.may_shrink_disk:
-            stored_bytes = sum([found.spec.slots for found in report.found]) * SLOT_BYTES
-            raise TierRefused(
-                f"the disk holds {stored_bytes} bytes, more than the default of node.ssd: pass "
-                "--ssd with its earlier size, or with a smaller one to evict the rest"
-            )
+        if not self._limits.may_shrink_disk:
+            check_default_disk_size(self.machine.state)
         self._damaged = report.damaged
         if report.unread:
             self._retry_unreadable([damage.copy for damage in report.unread])
