@@ -140,6 +140,7 @@ class Draw:
             given.setdefault("failed_at", failures[self.number % 3])
         if kind is requests.Read:
             given.setdefault("span", self.number % 3)
+            given.setdefault("left_ms", (0, 1, 5_000, requests.GIVEN_UP)[self.number % 4])
         if kind is commands.Evict:
             given.setdefault("for_rewrite", self.number % 6 == 1)
         for field in fields(kind):

@@ -6,7 +6,7 @@ The nodes run their production loop, which detects faults, flushes at a stop and
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -44,6 +44,7 @@ class NodeStorage:
 
     on_timing: Callable[[Transfer, int, int], None] | None = None
     urgency: Callable[[Transfer], tuple[int, bool]] | None = None
+    abandoned_jobs: Container[int] = ()
 
     def __init__(self, memory: SimTier, disk: SimTier, on_new_fault: Callable[[], None]) -> None:
         self.memory = memory
