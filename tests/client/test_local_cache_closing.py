@@ -168,6 +168,15 @@ def test_close_raises_once_if_the_disk_keeps_purged_files(tmp_path, monkeypatch)
     assert not list_secret_files(tmp_path)
 
 
+def test_dropped_cache_warns_of_an_unfinished_purge(tmp_path, capfd, monkeypatch):
+    fill_folder(tmp_path)
+    monkeypatch.setattr("pinfold.loops.node.stopping.STALL_MS", 100)
+    cache = open_cache(tmp_path, open_disk=partial(UndeletableDisk, claimed=False))
+    cache.purge("t")
+    del cache
+    assert "a purge is unfinished" in capfd.readouterr().err
+
+
 INTERRUPTED = """
 import signal, sys, threading, time
 import pinfold

@@ -16,6 +16,7 @@ from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.events import WorkFailed
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.limits import TenantLimits
+from pinfold.core.reports import Heartbeat, Part
 from pinfold.core.requests import GIVEN_UP, NodeRefused, Read
 from pinfold.loops.logs import make_log
 from pinfold.loops.node.flow_control import FlowControl
@@ -170,9 +171,9 @@ def test_read_outlasts_its_stream_only_if_it_is_sent_again(is_resent):
     assert bool(node.list_abandoned()) is not is_resent
 
 
-def test_dropped_reads_do_not_count_against_the_disk():
+def test_dropped_reads_do_not_count_against_their_medium():
     node = HungNode(unreadable_limit_ms=0)
-    node.run(*[make_read(str(copy), copy, 100) for copy in COPIES], at_ms=0)
+    node.run(*[make_read(str(copy), copy, 100) for copy in (*COPIES, RELAYED)], at_ms=0)
     node.run(at_ms=100)
     with closing(ThreadedExecutor({Tier.SSD: MemoryTier(), Tier.DRAM: MemoryTier()})) as executor:
         executor.abandoned_jobs = node.storage.abandoned_jobs
@@ -182,6 +183,9 @@ def test_dropped_reads_do_not_count_against_the_disk():
             node.loop.step(completion)
     assert node.loop._detector.disk_errors == node.loop._detector.resource_errors == 0
     assert node.harness.node.state.copies.keys() == set(COPIES)
+    node.run(at_ms=15_000)
+    *_, heartbeat = [each for each in node.sent if type(each) is Heartbeat]
+    assert not [each for each in heartbeat.symptoms if each.part in (Part.DISK, Part.STORE)]
 
 
 def test_fetch_tells_its_source_how_long_it_waits():
