@@ -89,11 +89,12 @@ def test_slow_disk_gets_every_group(tmp_path, capfd, ending):
     assert count_hits(tmp_path) == len(KEYS)
 
 
-def test_slow_disk_gets_a_group_that_takes_a_minute(tmp_path, monkeypatch):
+def test_slow_disk_gets_a_group_that_takes_a_minute(tmp_path, capfd, monkeypatch):
     monkeypatch.setattr(tierset, "CLONE_BYTES_MAX", 4_096)
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), "large", 12)
     with open_slow_cache(tmp_path, write_s=5) as cache:
         cache.put_cache(key, [bytes(4_096)] * 12)
+    assert "lost" not in capfd.readouterr().err
     assert count_hits(tmp_path, [key]) == 1
 
 
