@@ -1,6 +1,7 @@
 """`keys remove` succeeds only once a key has lost its access, and the key never gets it back."""
 
 import shutil
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -277,6 +278,19 @@ def test_silent_node_keeps_a_revocation_open_until_its_process_ends(make_hosts, 
     node.wait()
 
     cli(OPERATOR, *REMOVE)
+
+
+def test_stopped_node_is_not_asked(make_hosts, cli):
+    """Its host may be gone, so that its port no longer refuses connections."""
+    operator, _ = make_hosts()
+    operator.start("directory")
+    port = find_free_port()
+    stop(operator.start("node", "--name=n1", f"--bind=127.0.0.1:{port}"))
+    admin = operator.connect()
+    wait_until(lambda: admin.status().nodes[0].stopped, "the directory knows of the stop")
+
+    with socket.create_server(("127.0.0.1", port)):
+        cli(OPERATOR, *REMOVE)
 
 
 def test_node_with_an_older_allowlist_keeps_a_revocation_open(make_hosts, cli, fail):

@@ -55,7 +55,8 @@ def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
     cli("site", str(tmp_path), "--tenants", "y")
     assert list_roles() == 2 * [["admin", "client:x", "client:y", "node:*"]]
     (tmp_path / "allowed").unlink()
-    cli("--config", f"{tmp_path}/pinfold.toml", "--cell", "a", "keys", "remove", "client:x", code=1)
+    remove = f"--config={tmp_path}/pinfold.toml", "--cell=a", "keys", "remove", "client:x"
+    assert "cell b: its directory does not answer" in cli(*remove, code=1).err
     assert list_roles() == 2 * [["admin", "client:y", "node:*"]]
 
 
