@@ -218,9 +218,12 @@ def test_revocation_counts_as_recorded_only_once_the_disk_has_it(tmp_path):
 
 
 @pytest.mark.server_warns("refused a message")
-@pytest.mark.parametrize("flag", ["--config={data}/pinfold.toml", "--list={data}/keys/allowed"])
+@pytest.mark.parametrize(
+    "flag",
+    ["--config={data}/pinfold.toml", "--list={data}/keys/allowed", "--key={data}/keys/node-n1.key"],
+)
 def test_revocation_is_confirmed_by_a_local_cluster(cli, flag):
-    with LocalCluster(ClusterOptions(nodes=("n1",), keys=True, values=FAST)) as cluster:
+    with LocalCluster(ClusterOptions(nodes=("n1", "n2"), keys=True, values=FAST)) as cluster:
         key = make_key(cluster.keys_folder, "client:chat")
         with pinfold.connect(cluster.endpoint, key=key) as cache:
             cache.put_cache(KEY, [b"kv"])

@@ -14,17 +14,21 @@ CLIENT = """
 import os, sys
 import pinfold
 
-endpoint, key_file, user = sys.argv[1:]
+endpoint, user = sys.argv[1:]
 key = pinfold.Key("chat", "m", "r", pinfold.Layout(), "secret", 1)
-# The user may be unable to read this checkout, so import all that a client needs first.
-for name in ("client.connection", "client.cells.loop", "transport.zmq", "settings.keys"):
-    __import__(f"pinfold.{name}")
+
+
+def read(timeout_ms):
+    try:
+        with pinfold.connect(endpoint, timeout_ms=timeout_ms) as cache:
+            return bytes(cache.get_cache(key).data[0]).decode()
+    except pinfold.CallFailed as failed:
+        return f"{failed.refusal.reason} {failed}"
+
+
+read(100)  # imports the modules, which the user may be unable to read
 os.setuid(int(user))
-try:
-    with pinfold.connect(endpoint, key=key_file, timeout_ms=60_000) as cache:
-        print(bytes(cache.get_cache(key).data[0]).decode())
-except pinfold.CallFailed as failed:
-    print(failed.refusal.reason, failed)
+print(read(60_000))
 """
 
 
@@ -39,7 +43,7 @@ def act_as(user):
         os.seteuid(own_user)
 
 
-def read_secret_as(user, endpoint, key_file=""):
+def read_secret_as(user, endpoint):
     """Return what a real client of `user` reads, or its error."""
-    command = [sys.executable, "-c", CLIENT, endpoint, str(key_file), str(user)]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    command = [sys.executable, "-c", CLIENT, endpoint, str(user)]
+    return subprocess.check_output(command, text=True).strip()
