@@ -234,6 +234,7 @@ class EtcdClient:
         if token and (
             code == "UNAUTHENTICATED"
             or "revision of auth store" in detail
+            or "revision in header is old" in detail  # the same, before etcd 3.4.19 and 3.5.2
             or "user name is empty" in detail
         ):
             self._token = ""

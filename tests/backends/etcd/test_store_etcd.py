@@ -439,3 +439,42 @@ def test_etcd_accepts_mutual_tls_and_passwords(tmp_path):
             open_store_and_claim_term(
                 private_server.client(cert_file="", key_file="", retry_period_s=0)
             )
+
+
+def test_jwt_is_renewed_after_the_users_change(tmp_path):
+    """etcd rejects the tokens of an earlier revision of its users, in words that vary."""
+    key = tmp_path / "jwt.key"
+    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    private_server = EtcdServer(tmp_path)
+    private_server.commands[0].append(f"--auth-token=jwt,priv-key={key},sign-method=RS256")
+    with private_server:
+        login = private_server.enable_login(tmp_path)
+        client = private_server.client("/pinfold/0", retry_period_s=10, **login)
+        with open_store_and_claim_term(client) as store:
+            private_server.run_etcdctl("--user=root:r", "user", "add", "other:o")
+            assert commit_record(store, 1, 1) is Outcome.DONE
+
+
+def test_token_is_renewed_in_the_words_of_an_older_etcd(tmp_path):
+    """The response is that of etcd 3.4.16, which the test above seldom gets to use."""
+
+    class OldRevision(etcd_client.grpc.RpcError):
+        def code(self):
+            return etcd_client.grpc.StatusCode.UNKNOWN
+
+        def details(self):
+            return "auth: revision in header is old"
+
+    def reject_first_token(request, timeout, metadata):
+        if ("token", first_token) in metadata:
+            raise OldRevision
+        return transact(request, timeout=timeout, metadata=metadata)
+
+    with EtcdServer(tmp_path) as server:
+        client = server.client("/pinfold/0", retry_period_s=10, **server.enable_login(tmp_path))
+        assert client.run_transaction([], [client.make_put(b"a", b"1")])
+        first_token = client._token
+        stubs = client._channels[0].stubs
+        transact = stubs["Txn"]
+        stubs["Txn"] = reject_first_token
+        assert client.run_transaction([], [client.make_put(b"a", b"2")])
