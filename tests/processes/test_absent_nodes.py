@@ -82,7 +82,7 @@ def test_blocked_purge_has_a_remedy_and_an_age(capfd, store):
         cli("drain", "main/n2")
         wait_until(lambda: read_gauge(cluster, "oldest_purge_seconds") == 0)
         assert cli("status", "--json").data["purges"] == []
-        assert cli("evict", "--tenant=t", "--json").data["skipped_disks"] == ["main/n2"]
+        assert cli("evict", "--tenant=t", "--json", code=1).data["skipped_disks"] == ["main/n2"]
 
 
 def test_drain_says_that_it_waits_for_its_target_and_loses_nothing(capfd):
@@ -203,8 +203,8 @@ def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(cluster, "environment", lambda _: diskless)
             cluster.restart("n1")
-        assert "purged, except on the disk of main/n1\n" in cli("evict", "--tenant=t").out
-        assert cli("evict", "--tenant=t", "--json").data["skipped_disks"] == ["main/n1"]
+        assert "purged, except on the disk of main/n1\n" in cli("evict", "--tenant=t", code=1).out
+        assert cli("evict", "--tenant=t", "--json", code=1).data["skipped_disks"] == ["main/n1"]
         assert is_on_disk()
         cluster.restart("n1")
         assert cli("evict", "--tenant=t").out == "t  purged\n"
