@@ -12,7 +12,10 @@ MEANINGS: Final = {
     0: "Success.",
     1: "The operation failed or was refused.",
     2: "Usage or configuration error.",
-    3: "The outcome is unknown. For a check: a limit was reached before it completed.",
+    3: (
+        "The outcome is unknown, or the operation continues. For a check: a limit was reached "
+        "before it completed."
+    ),
     4: "The cluster is unreachable. The operation had no effect.",
     5: "Fenced or stale: a newer process or decision has taken over.",
     6: "Not found, or already exists.",

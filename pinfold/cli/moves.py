@@ -6,6 +6,7 @@ Each command can wait for its operation to complete.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 import click
 
@@ -24,8 +25,11 @@ from pinfold.cli.problems import describe_purge_wait
 from pinfold.cli.waits import (
     POLL_MS,
     explain_lost_contact,
+    make_unfinished_error,
+    print_result_and_raise,
     wait_with_progress,
 )
+from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
 from pinfold.system.clock import monotonic_ms
@@ -34,7 +38,7 @@ WAIT_OPTION = click.option(
     "--wait/--no-wait",
     default=True,
     show_default=True,
-    help="Wait for completion, up to --timeout.",
+    help="Wait for completion, and fail if --timeout passes first.",
 )
 EPOCH_OPTION = click.option(
     "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
@@ -96,14 +100,17 @@ def run_move_command(
         outcome = "done" if accepted.done else "moving"
         if wait and not accepted.done:
             outcome = _wait_for_move(conn, accepted)
-    document = {"move": accepted.move, "group": group, "target": target, "outcome": outcome}
-    cli.print_result(document, lambda: [str(accepted.move)])
+    failure = None
     if wait and outcome == "moving":
-        cli.print_progress(f"timed out waiting for the copy to {target}; the migration continues")
-    if outcome not in ("done", "moving"):
-        raise make_refusal(
+        failure = make_unfinished_error(
+            f"timed out waiting for the copy to {target}; the migration continues"
+        )
+    elif outcome not in ("done", "moving"):
+        failure = make_refusal(
             "Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs"
         )
+    document = {"move": accepted.move, "group": group, "target": target, "outcome": outcome}
+    print_result_and_raise(cli, document, [str(accepted.move)], failure)
 
 
 @explain_lost_contact("migration")
@@ -168,27 +175,30 @@ def run_evict_command(
             commands.Evict(group, expected_epoch, defer)
         )
         outcome = "waiting" if accepted.waiting else "evicting"
+        # A cell that returns during the wait has still missed the command.
+        skipped = conn.unresponsive_cells
         if wait:
             with explain_lost_contact("eviction"):
                 awaited: answers.Awaited = conn.send_query(
                     commands.Await(conn.config.client, "", "gone", group)
                 )
             outcome = "gone" if awaited.outcome == "gone" else outcome
-    for cell in conn.unresponsive_cells:
-        cli.print_progress(
-            f"cell {cell} is not responding and may still have the group; repeat the eviction "
-            "when it is back"
-        )
+    skipped = sorted({*skipped, *conn.unresponsive_cells})
+    document: dict[str, object] = {"group": group, "outcome": outcome, "epoch": accepted.epoch}
+    problems = [
+        f"cell {cell} is not responding and may still have the group; repeat the eviction when it "
+        "is back"
+        for cell in skipped
+    ]
+    if skipped:
+        document["skipped_cells"] = skipped
     if wait and outcome != "gone":
-        cli.print_progress(
+        problems.append(
             "timed out waiting for holds and writes to end, and for nodes to free the group; the "
             "eviction continues"
         )
-    skipped = {"skipped_cells": conn.unresponsive_cells} if conn.unresponsive_cells else {}
-    cli.print_result(
-        {"group": group, "outcome": outcome, "epoch": accepted.epoch, **skipped},
-        lambda: [f"{group.hex()} {outcome}"],
-    )
+    failure = make_unfinished_error("; ".join(problems)) if problems else None
+    print_result_and_raise(cli, document, [f"{group.hex()} {outcome}"], failure)
 
 
 @explain_lost_contact("purge")
@@ -198,6 +208,15 @@ def wait_for_purge(
     query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
     return wait_with_progress(
         cli, conn, query, lambda last: f"the purge continues and {describe_purge_wait(last)}"
+    )
+
+
+def make_incomplete_purge_error(skipped_disks: Sequence[str]) -> CallFailed | None:
+    """Return the error for a purge that has ended, or None if it has reached all data."""
+    if not skipped_disks:
+        return None
+    return make_refusal(
+        "NodeNotReady", f"data may remain on the disk of {', '.join(skipped_disks)}"
     )
 
 
@@ -219,7 +238,10 @@ def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait:
         f"`pinfold drain {node} --forget`"
         for node in skipped
     ]
-    cli.print_result({**document, "skipped_disks": skipped}, lambda: [summary, *remedies])
+    failure = make_incomplete_purge_error(skipped)
+    print_result_and_raise(
+        cli, {**document, "skipped_disks": skipped}, [summary, *remedies], failure
+    )
 
 
 @click.command("replicate")
@@ -259,14 +281,15 @@ def run_replicate_command(
             commands.Replicate(group, resolve_node_name(cli, conn, target or ""), deadline)
         )
         outcome = _wait_for_replica(conn, group, accepted.copy) if wait else "copying"
-    cli.print_result(
-        {"copy": accepted.copy, "group": group, "target": target, "outcome": outcome},
-        lambda: [str(accepted.copy)],
-    )
+    failure = None
     if wait and outcome == "copying":
-        cli.print_progress(f"timed out waiting for the copy to {target}; the replication continues")
-    if outcome == "failed":
-        raise make_refusal("TierFailed", f"replication to {target} was aborted")
+        failure = make_unfinished_error(
+            f"timed out waiting for the copy to {target}; the replication continues"
+        )
+    elif outcome == "failed":
+        failure = make_refusal("TierFailed", f"replication to {target} was aborted")
+    document = {"copy": accepted.copy, "group": group, "target": target, "outcome": outcome}
+    print_result_and_raise(cli, document, [str(accepted.copy)], failure)
 
 
 @explain_lost_contact("replication")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import click
-from attrs import evolve
+from attrs import define, evolve, field
 
 from pinfold.backends.base import StoreMissing
 from pinfold.backends.metadata.lmdb_folder import CELL_NAME
@@ -20,9 +20,10 @@ from pinfold.cli.allowlists import select_whole_site, update_etcd_allowlist
 from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import CliContext, pass_cli, setting_option
-from pinfold.cli.moves import wait_for_purge
+from pinfold.cli.moves import make_incomplete_purge_error, wait_for_purge
 from pinfold.cli.revocation import confirm_revocation, revoke_keys
 from pinfold.cli.site import collect_site_settings
+from pinfold.cli.waits import print_result_and_raise
 from pinfold.core import answers, commands
 from pinfold.core.ids import GroupId
 from pinfold.settings import Settings, etcd
@@ -34,6 +35,14 @@ from pinfold.settings.stores import open_shared_store
 
 BATCH: Final = 1_000
 ETCD_PREFIXES: Final = (b"c/", b"j/", b"r/", b"x/", b"k/")
+
+
+@define
+class _Remains:
+    """What the deletion of a cell's data leaves to the operator."""
+
+    steps: list[str]
+    skipped_disks: list[str] = field(factory=list)
 
 
 @click.command("remove-cell")
@@ -68,22 +77,24 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     from pinfold.processes.probe import describe_connect_failure
 
     if is_running := not all(map(describe_connect_failure, cells.get(name, ()))):
-        steps = _purge_running_cell(cell)
+        remains = _purge_running_cell(cell)
     elif _delete_stopped_cell(settings) or name in cells:
-        steps = ["delete the data folders on the cell's hosts"]
+        remains = _Remains(["delete the data folders on the cell's hosts"])
     else:
         raise _make_unknown_cell_error(cells, name)
     if settings.site.folder and name in cells:
         write_atomically(Path(settings.site.folder, CELLS_NAME), format_cells(others))
-        steps.append(f"copy {CELLS_NAME} and {CONFIG_NAME} to the other hosts")
+        remains.steps.append(f"copy {CELLS_NAME} and {CONFIG_NAME} to the other hosts")
     if is_running and settings.etcd.endpoints:
         # Later revocations no longer reach this cell.
         update_etcd_allowlist(settings, lambda _: {}, None)
     if settings.site.folder:
         _remove_nodes(cli, Path(settings.site.folder), name)
-    cli.print_result(
-        {"cell": name, "outcome": "removed", "next": steps},
-        lambda: [f"cell {name} removed", *(f"next: {step}" for step in steps)],
+    print_result_and_raise(
+        cli,
+        {"cell": name, "outcome": "removed", "next": remains.steps},
+        [f"cell {name} removed", *(f"next: {step}" for step in remains.steps)],
+        make_incomplete_purge_error(remains.skipped_disks),
     )
 
 
@@ -96,8 +107,8 @@ def _list_locations(settings: Settings) -> set[Path | str]:
     return {*prefixes, *(store.path for store in settings.stores.values())}
 
 
-def _purge_running_cell(cli: CliContext) -> list[str]:
-    """Stop new puts, purge every tenant, and return the operator's next steps."""
+def _purge_running_cell(cli: CliContext) -> _Remains:
+    """Stop new puts, and purge every tenant."""
     with CliConnection(cli) as conn:
         nodes = [line for line in conn.fetch_status().nodes if not line.store]
         if not any(line.alive for line in nodes):
@@ -115,11 +126,12 @@ def _purge_running_cell(cli: CliContext) -> list[str]:
             tenants = _list_some_tenants(conn)
     running = {line.node for line in nodes if line.alive}
     down = skipped.union(line.node for line in nodes) - running
-    return [
+    steps = [
         *(f"erase the disk of {node}, which is down" for node in sorted(down)),
         *(f"erase the disk of {node}, which runs without it" for node in sorted(skipped & running)),
         "stop the cell's servers, and repeat this command before you reuse the cell's name",
     ]
+    return _Remains(steps, sorted(skipped))
 
 
 def _list_some_tenants(conn: CliConnection) -> set[str]:

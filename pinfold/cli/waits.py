@@ -25,6 +25,24 @@ POLL_MS = 100
 """The polling interval, used because the directory sends no event when a replica is complete."""
 
 
+def make_unfinished_error(message: str) -> CallFailed:
+    """Return the error for an operation that was accepted, but whose end was not seen."""
+    error = CallFailed(Failed(Refusal("DeadlineReached"), definite=False))
+    error.add_note(message)
+    return error
+
+
+def print_result_and_raise(
+    cli: CliContext, document: object, lines: list[str], failure: CallFailed | None
+) -> None:
+    """Print an operation's result, and then raise its `failure`, if it has one."""
+    try:
+        cli.print_result(document, lambda: lines)
+    finally:  # a closed stdout would otherwise end the command with success
+        if failure is not None:
+            raise failure
+
+
 @contextmanager
 def explain_lost_contact(operation: str) -> Iterator[None]:
     """Wrap the wait for an accepted operation. A failed query would report "no effect"."""
@@ -33,11 +51,9 @@ def explain_lost_contact(operation: str) -> Iterator[None]:
     except CallFailed as failed:
         if failed.refusal.reason not in NO_RESPONSE:
             raise
-        unknown = CallFailed(Failed(Refusal("DeadlineReached"), definite=False))
-        unknown.add_note(
+        raise make_unfinished_error(
             f"the {operation} was accepted, but the directory did not report its outcome in time"
-        )
-        raise unknown from failed
+        ) from failed
 
 
 def compute_wait_deadline_ms(cli: CliContext, conn: CliConnection) -> int:

@@ -26,7 +26,7 @@ from pinfold.settings.stores import open_shared_store
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.kube import needs_programs
 from tests.support.live_folders import read_files
-from tests.support.processes import PINFOLD, make_cli_runner
+from tests.support.processes import PINFOLD, SHORT_INTERVALS, make_cli_runner
 from tests.support.seaweed import BUCKET, run_seaweed
 from tests.support.site import Site, stop
 
@@ -204,6 +204,24 @@ def test_removed_cell_leaves_no_data(make_site, cli, etcd, on_etcd, tmp_path):
         assert bytes(site.connect().get_cache(key).data[0]) == samples["a"]
     for name, message in {"a": "one other cell", "b": "unknown cell", "..": "unknown cell"}.items():
         assert message in cli(*site.config, "remove-cell", name, code=2).err
+
+
+def test_removal_fails_if_a_disk_keeps_data(make_site, cli, tmp_path):
+    fast = [f"--set={name}={value}" for name, value in SHORT_INTERVALS.items()]
+    site = make_site("one", "ab", "--nodes=a/a1,b/b1,b/b2", *fast)
+    site.start("directory", "--cell=a")
+    site.start("directory", "--cell=b")
+    site.start("node", "--name=b1")
+    node = site.start("node", "--name=b2")
+    key = pinfold.Key("chat", "m", "r", pinfold.Layout(), "p", 1)
+    sample = os.urandom(4_096)
+    site.connect(home="b").put_cache(key, [sample], tier=pinfold.Tier.SSD, node="b/b2")
+    stop(node)
+    result = cli(*site.config, "remove-cell", "b", "--json", code=1)
+    assert find_bytes(tmp_path, sample)
+    assert "erase the disk of b2, which is down" in result.data["next"]
+    assert "data may remain on the disk of b2" in result.err
+    assert "b=" not in (site.folder / "cells").read_text()
 
 
 def check_removal_of_stopped_cell(make_site, cli, location):
