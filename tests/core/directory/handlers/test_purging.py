@@ -523,7 +523,8 @@ def test_purge_waits_for_a_clean_scan_of_every_store(
     ctx = make_context(stores=(StoreSpec(STORE, 1), StoreSpec(S2, 1)))
     state = ctx.state
     stores = (STORE, S2)
-    add_purge(ctx, T, last=7)
+    add_purge(ctx, T, last=3)
+    ctx.revision = 7
     state.store_watch.clean_scans = dict.fromkeys(stores if clean else (), clean)
     state.marks = dict.fromkeys(stores if marked else (), Mark("c"))
     state.store_watch.scans = (
