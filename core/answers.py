@@ -34,7 +34,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.limits import TenantLimits
 from pinfold.core.plain import StoredRecord, added_field
-from pinfold.core.reports import Symptom, TierFill
+from pinfold.core.reports import Leftover, Symptom, TierFill
 
 
 @define
@@ -443,6 +443,8 @@ class Awaited:
     """For a drain, whether the first of `missing_nodes` is a shared store."""
     copies_left: int = added_field(-1)
     """After a drain's timeout, the copies on its node. An older directory gives -1."""
+    leftovers: tuple[Leftover, ...] = added_field(())
+    """For `"purged"`, the buckets that keep deleted data, or may keep it."""
 
 
 @define

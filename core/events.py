@@ -87,6 +87,8 @@ class StoreListed:
     page: int = 0
     more: bool = False
     """True if further pages follow. `page` has the same meaning as in `StoreScanned`."""
+    uploads: tuple[CopyId, ...] = ()
+    leftovers: tuple[reports.Leftover, ...] = ()
 
 
 @define

@@ -253,6 +253,17 @@ class TierChanged:
 
 
 @define
+class Leftover:
+    """Deleted data that the bucket of a shared store keeps, and that no node can remove."""
+
+    store: NodeName
+    detail: str
+    """The bucket's URL, the cause and the remedy."""
+    is_confirmed: bool
+    """False if nodes only lack the means to see whether the bucket has such data."""
+
+
+@define
 class StoreScanned:
     """The objects in a shared store, as listed by its steward.
 
@@ -274,6 +285,10 @@ class StoreScanned:
     """
     more: bool = added_field(False)
     """True if further pages follow."""
+    uploads: tuple[CopyId, ...] = added_field(())
+    """With the last page, the copies that have an incomplete upload. `FreeObject` ends one."""
+    leftovers: tuple[Leftover, ...] = added_field(())
+    """With the last page, what the store keeps of deleted data."""
 
 
 Lasting = Sealed | CopyDone | CopyFailed | Freed | CopyLost

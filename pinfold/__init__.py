@@ -66,7 +66,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.core.reports import Part, Symptom, TierFill
+from pinfold.core.reports import Leftover, Part, Symptom, TierFill
 from pinfold.core.requests import NodeStatus
 from pinfold.system.platforms import HAS_LOCAL_CACHE
 from pinfold.verify.machine_states import BadMachine
@@ -132,6 +132,7 @@ __all__ = [
     "Joined",
     "Key",
     "Layout",
+    "Leftover",
     "LimitsSet",
     "Listed",
     "LocalCache",

@@ -5,6 +5,10 @@ deletes an object, it writes an *intent* object and then reads the *fence*, whic
 term. Before a new term adopts objects, it writes the fence and then reads the intents. At least one
 side sees the other's write, so either the deletion is skipped or the object is not adopted. An
 intent is named like an incomplete file, so garbage collection removes leftover intents.
+
+A crash or an outage can leave the parts of a multipart upload. Only the directory knows whether a
+node still owns one. So a sweep reports each upload, the directory orders the release of those
+without a record, and the next sweep aborts them.
 """
 
 from __future__ import annotations
@@ -23,10 +27,12 @@ from pinfold.backends.tiers.objects import (
     BucketFiles,
     map_in_parallel,
 )
-from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
+from pinfold.backends.tiers.shared import Misconfigured, SharedStore, Sweep, try_read_metadata
+from pinfold.backends.tiers.uploads import BucketUploads
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
-from pinfold.core.ids import CopyId
+from pinfold.core.ids import CopyId, NodeName
+from pinfold.core.reports import Leftover
 from pinfold.core.requests import Payload
 
 STARTUP_TIMEOUT_S: Final = 3.0
@@ -44,6 +50,12 @@ class BucketStore(SharedStore):
         # Headers can be cached because objects are immutable.
         self._headers = lru_cache(64)(self._read_header)
         self._may_mark = self._was_used = False
+        self._uploads = BucketUploads(url)
+        self._is_upload_released: dict[CopyId, bool] = {}
+        """For each copy with an upload at the last sweep, whether it has been released."""
+        self._deleted: dict[CopyId, bool] = {}
+        """The deletions that the next listing must omit, and whether a lookup has confirmed each."""
+        self._deleted_before_listing: dict[CopyId, bool] = {}
 
     def check(self, timeout_s: float = STARTUP_TIMEOUT_S, *, write: bool = False) -> str:
         """Test read access, and write access if `write`, and return the bucket's mark."""
@@ -62,6 +74,7 @@ class BucketStore(SharedStore):
 
     def _put_and_delete_probe(self) -> None:
         self._objects.put_object(self._probe_name)
+        self._objects.exists(self._probe_name)  # only a read reveals suspended versioning
         self._objects.remove(self._probe_name)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
@@ -154,6 +167,65 @@ class BucketStore(SharedStore):
         self._objects.remove(published_file_name(copy))
         self._objects.remove(intent)
         self._headers.cache_clear()
+        if copy in self._is_upload_released:
+            self._is_upload_released[copy] = True
+        if self._objects.is_versioned:
+            self._deleted[copy] = False
+
+    def page(self, number: int, sought: Sequence[CopyId]) -> tuple[int, bool, tuple[CopyId, ...]]:
+        """Omit the deleted objects that the service still lists, or no purge would end.
+
+        SeaweedFS lists them for good if they were written before versioning was turned on.
+        """
+        number, more, copies = super().page(number, sought)
+        if number == 1:
+            self._deleted_before_listing = self._deleted
+            self._deleted = {}
+        deleted = set(filter(self._is_deleted, copies))
+        self._deleted.update(dict.fromkeys(deleted, True))
+        return number, more, tuple([copy for copy in copies if copy not in deleted])
+
+    def _is_deleted(self, copy: CopyId) -> bool:
+        if copy not in self._deleted_before_listing:
+            return False
+        is_confirmed = self._deleted_before_listing[copy]
+        # A delayed upload may have published the object after its deletion.
+        names = published_file_name(copy), partial_file_name(copy)
+        return is_confirmed or not any(map(self._objects.exists, names))
+
+    def sweep(self, name: NodeName, *, has_writers: bool = True) -> Sweep:
+        url = self._objects.directory
+        leftovers = []
+        if self._objects.is_versioned:
+            detail = (
+                f"{url} is or was versioned, so it keeps deleted objects: delete their versions, "
+                "and use a bucket without versioning"
+            )
+            leftovers.append(Leftover(name, detail, is_confirmed=True))
+        try:
+            uploads = self._uploads.list_incomplete()
+        except Misconfigured as error:
+            detail = (
+                f"parts of interrupted uploads may remain in {url}, because they cannot be listed "
+                f"({error}): allow s3:ListBucketMultipartUploads"
+            )
+            return Sweep((), (*leftovers, Leftover(name, detail, is_confirmed=False)))
+        states = self._is_upload_released = {
+            each.copy: not has_writers or self._is_upload_released.get(each.copy, False)
+            for each in uploads
+        }
+        released = [each for each in uploads if states[each.copy]]
+        running = {each.copy for each in uploads}.difference(each.copy for each in released)
+        try:
+            for upload in released:
+                self._uploads.abort(upload)
+        except Misconfigured as error:
+            detail = (
+                f"{url} keeps the parts of interrupted uploads, because they cannot be aborted "
+                f"({error}): allow s3:AbortMultipartUpload, and purge again"
+            )
+            leftovers.append(Leftover(name, detail, is_confirmed=True))
+        return Sweep(tuple(sorted(running)), tuple(leftovers))
 
     def iter_adoptable_object_metadata(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
         """Yield each object's metadata, or None if it is unusable or a node may be deleting it."""

@@ -93,6 +93,11 @@ class BucketFiles(Files):
         self._lock = None
         self.staged: dict[str, IO[bytes]] = {}
         self._ahead = _ReadAhead()
+        self.is_versioned = False
+        """Whether a response has named a version. Such a bucket keeps the objects that are deleted.
+
+        Suspending its versioning removes none of them. Reads then name the version "null".
+        """
         bucket, _, prefix = url.removeprefix("s3://").partition("/")
         # Validate first, because obstore panics on malformed values.
         for name, value in os.environ.items():
@@ -139,9 +144,15 @@ class BucketFiles(Files):
                 f"{action}: {text[:500]}", definite=verb not in ("writing", "deleting")
             ) from None
 
+    def _note_version(self, version: str | None) -> None:
+        if version:
+            self.is_versioned = True
+
     def marked(self) -> str:
         with suppress(TierLost), self._translate_s3_errors("reading", MARK_NAME):
-            return bytes(self._s3.get(MARK_NAME).bytes()).decode("utf-8", "replace").strip()
+            response = self._s3.get(MARK_NAME)
+            self._note_version(response.meta["version"])
+            return bytes(response.bytes()).decode("utf-8", "replace").strip()
         return ""
 
     def put_mark(self, mark: str) -> None:
@@ -189,7 +200,8 @@ class BucketFiles(Files):
 
     def exists(self, name: str) -> bool:
         with suppress(TierLost), self._translate_s3_errors("reading", name):
-            return bool(self._s3.head(name))
+            self._note_version(self._s3.head(name)["version"])
+            return True
         return False
 
     @contextmanager
@@ -268,9 +280,10 @@ class BucketFiles(Files):
 
     def put_object(self, name: str, content: bytes | IO[bytes] = b"") -> None:
         with self._translate_s3_errors("writing", name):
-            self._s3.put(
+            result = self._s3.put(
                 name, content, chunk_size=2 * RANGE_BYTES, max_concurrency=PARALLEL_REQUESTS // 2
             )
+        self._note_version(result["version"])
 
     def remove(self, name: str) -> bool:
         with self._translate_s3_errors("deleting", name), suppress(FileNotFoundError):

@@ -9,7 +9,7 @@ from copy import copy as shallow_copy
 from importlib import import_module
 from itertools import islice
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, evolve, field
 
@@ -28,7 +28,8 @@ from pinfold.backends.tiers.files import MARK_NAME, Files, disable_readahead
 from pinfold.backends.tiers.filetier import FileTier, PendingFile, parse_file_name
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
-from pinfold.core.ids import CopyId, Tier
+from pinfold.core.ids import CopyId, NodeName, Tier
+from pinfold.core.reports import Leftover
 from pinfold.system.callbacks import do_nothing
 from pinfold.system.clock import monotonic, wall_time
 
@@ -51,6 +52,14 @@ class _CachedHeader:
 
     lock: Lock = field(factory=Lock)
     header: BlockFileHeader | None = None
+
+
+class Sweep(NamedTuple):
+    """The data in a shared store that no listing of its objects shows."""
+
+    uploads: tuple[CopyId, ...] = ()
+    """The copies with an incomplete upload, which may still be running."""
+    leftovers: tuple[Leftover, ...] = ()
 
 
 class Misconfigured(TierIo):
@@ -158,6 +167,13 @@ class SharedStore(FileTier):
             raise
         self._cursor = number, names, remaining_names
         return number, len(names) == NAMES_PER_PAGE, tuple(sorted(listed))
+
+    def sweep(self, name: NodeName, *, has_writers: bool = True) -> Sweep:
+        """Abort the uploads of released copies, or without `has_writers` all, and report the rest.
+
+        `name` is the store's name. A folder has nothing to sweep: it lists its incomplete files.
+        """
+        return Sweep()
 
     def iter_adoptable_object_metadata(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
         """Yield the metadata of each object that can be adopted, and None for the others.

@@ -23,7 +23,7 @@ from pinfold.backends.tier import (
 from pinfold.backends.tiers.arrivals import ArrivingRun
 from pinfold.backends.tiers.fence import FencedStore
 from pinfold.backends.tiers.filetier import FileTier
-from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
+from pinfold.backends.tiers.shared import SharedStore, Sweep, try_read_metadata
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.backends.tiers.volatile import VolatileTier
 from pinfold.core.effects import (
@@ -217,7 +217,12 @@ class TierSet:
             more = False
             objects = store.copies(transfer.sought)
         found = _read_inventory_entries(store, transfer.sought)
-        return StoreListed(transfer.job, transfer.store, objects, found, page, more)
+        sweep = Sweep()
+        if isinstance(store, SharedStore) and not more:
+            sweep = store.sweep(transfer.store)
+        return StoreListed(
+            transfer.job, transfer.store, objects, found, page, more, sweep.uploads, sweep.leftovers
+        )
 
     def _load_from_memory_or_source(self, load: LoadBlocks) -> BlocksLoaded:
         """Use the bytes that a clone brings into memory. If that fails, the file decides."""

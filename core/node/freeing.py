@@ -170,6 +170,8 @@ def on_store_listed(ctx: StepContext, op: StorageOp, event: StoreListed) -> None
             parts,
             event.page,
             event.more,
+            event.uploads,
+            event.leftovers,
         )
         ctx.send(link.peer, Report(ctx.config.name, incarnation, (fact,)))
 

@@ -31,7 +31,8 @@ from pinfold.cli.waits import (
 )
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
-from pinfold.core.ids import CopyId, GroupId, NodeName, Role
+from pinfold.core.ids import CopyId, GroupId, NodeName, Reason, Role
+from pinfold.core.reports import Leftover
 from pinfold.system.clock import monotonic_ms
 
 WAIT_OPTION = click.option(
@@ -211,37 +212,50 @@ def wait_for_purge(
     )
 
 
-def make_incomplete_purge_error(skipped_disks: Sequence[str]) -> CallFailed | None:
-    """Return the error for a purge that has ended, or None if it has reached all data."""
-    if not skipped_disks:
-        return None
-    return make_refusal(
-        "NodeNotReady", f"data may remain on the disk of {', '.join(skipped_disks)}"
-    )
+def _describe_unpurged_places(skipped_disks: Sequence[str], leftovers: Sequence[Leftover]) -> str:
+    """Return where a purge has left data, or "". A bucket that only may have some is omitted."""
+    stores = dict.fromkeys(each.store for each in leftovers if each.is_confirmed)
+    places = []
+    if skipped_disks:
+        places.append(f"on the disk of {', '.join(skipped_disks)}")
+    if stores:
+        places.append(f"in the bucket of {', '.join(stores)}")
+    return " and ".join(places)
+
+
+def make_incomplete_purge_error(
+    skipped_disks: Sequence[str], leftovers: Sequence[Leftover]
+) -> CallFailed | None:
+    """Return the error for a purge that has ended, or None if it is not known to have left data."""
+    places = _describe_unpurged_places(skipped_disks, leftovers)
+    return make_refusal("NodeNotReady", f"data may remain {places}") if places else None
 
 
 def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait: bool) -> None:
-    outcome = "evicting"
-    skipped: tuple[NodeName, ...] = ()
     with CliConnection(cli) as conn:
         accepted: answers.PurgeAccepted = conn.send_command(commands.Purge(tenant, model, revision))
+        result = answers.Awaited(GroupId(b""), "evicting", -1, 0, Reason.NONE)
         if wait:
             result = wait_for_purge(cli, conn, accepted)
-            outcome = result.outcome
-            skipped = result.skipped_disks
-    document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
-    summary = f"{tenant} {model}{revision and '@'}{revision} {outcome}"
-    if skipped:
-        summary += f", except on the disk of {', '.join(skipped)}"
-    remedies = [
+    document: dict[str, object] = {
+        "tenant": tenant,
+        "model": model,
+        "revision": revision,
+        "outcome": result.outcome,
+        "skipped_disks": result.skipped_disks,
+        "leftovers": result.leftovers,
+    }
+    lines = [f"{tenant} {model}{revision and '@'}{revision} {result.outcome}"]
+    if places := _describe_unpurged_places(result.skipped_disks, result.leftovers):
+        lines[0] += f", except {places}"
+    lines += [
         f"{node}: start it with its disk and purge again, or stop it, wipe its disk and run "
         f"`pinfold drain {node} --forget`"
-        for node in skipped
+        for node in result.skipped_disks
     ]
-    failure = make_incomplete_purge_error(skipped)
-    print_result_and_raise(
-        cli, {**document, "skipped_disks": skipped}, [summary, *remedies], failure
-    )
+    lines += [f"{each.store}: {each.detail}" for each in result.leftovers]
+    failure = make_incomplete_purge_error(result.skipped_disks, result.leftovers)
+    print_result_and_raise(cli, document, lines, failure)
 
 
 @click.command("replicate")

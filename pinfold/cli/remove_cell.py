@@ -14,8 +14,9 @@ from attrs import define, evolve, field
 from pinfold.backends.base import StoreMissing
 from pinfold.backends.metadata.lmdb_folder import CELL_NAME
 from pinfold.backends.tiers.fence import FENCE_PREFIX
-from pinfold.backends.tiers.files import MARK_NAME, Files
+from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.backends.tiers.filetier import parse_file_name
+from pinfold.backends.tiers.shared import SharedStore
 from pinfold.cli.allowlists import select_whole_site, update_etcd_allowlist
 from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
@@ -25,7 +26,8 @@ from pinfold.cli.revocation import confirm_revocation, revoke_keys
 from pinfold.cli.site import collect_site_settings
 from pinfold.cli.waits import print_result_and_raise
 from pinfold.core import answers, commands
-from pinfold.core.ids import GroupId
+from pinfold.core.ids import GroupId, NodeName
+from pinfold.core.reports import Leftover
 from pinfold.settings import Settings, etcd
 from pinfold.settings.cells import Cells, format_cells
 from pinfold.settings.keys import key_file_path, write_atomically
@@ -43,6 +45,7 @@ class _Remains:
 
     steps: list[str]
     skipped_disks: list[str] = field(factory=list)
+    leftovers: list[Leftover] = field(factory=list)
 
 
 @click.command("remove-cell")
@@ -78,10 +81,10 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
 
     if is_running := not all(map(describe_connect_failure, cells.get(name, ()))):
         remains = _purge_running_cell(cell)
-    elif _delete_stopped_cell(settings) or name in cells:
-        remains = _Remains(["delete the data folders on the cell's hosts"])
     else:
-        raise _make_unknown_cell_error(cells, name)
+        remains = _Remains(["delete the data folders on the cell's hosts"])
+        if not _delete_stopped_cell(settings, remains) and name not in cells:
+            raise _make_unknown_cell_error(cells, name)
     if settings.site.folder and name in cells:
         write_atomically(Path(settings.site.folder, CELLS_NAME), format_cells(others))
         remains.steps.append(f"copy {CELLS_NAME} and {CONFIG_NAME} to the other hosts")
@@ -92,9 +95,13 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
         _remove_nodes(cli, Path(settings.site.folder), name)
     print_result_and_raise(
         cli,
-        {"cell": name, "outcome": "removed", "next": remains.steps},
-        [f"cell {name} removed", *(f"next: {step}" for step in remains.steps)],
-        make_incomplete_purge_error(remains.skipped_disks),
+        {"cell": name, "outcome": "removed", "next": remains.steps, "leftovers": remains.leftovers},
+        [
+            f"cell {name} removed",
+            *(f"{each.store}: {each.detail}" for each in remains.leftovers),
+            *(f"next: {step}" for step in remains.steps),
+        ],
+        make_incomplete_purge_error(remains.skipped_disks, remains.leftovers),
     )
 
 
@@ -120,9 +127,12 @@ def _purge_running_cell(cli: CliContext) -> _Remains:
         # Any purge also erases freed memory and unrecorded objects, so an empty cell needs one.
         tenants = _list_some_tenants(conn) or {"default"}
         skipped = set[str]()
+        leftovers = list[Leftover]()
         while tenants:
             for purge in [conn.send_command(commands.Purge(each, "")) for each in tenants]:
-                skipped.update(wait_for_purge(cli, conn, purge).skipped_disks)
+                result = wait_for_purge(cli, conn, purge)
+                skipped.update(result.skipped_disks)
+                leftovers += [each for each in result.leftovers if each not in leftovers]
             tenants = _list_some_tenants(conn)
     running = {line.node for line in nodes if line.alive}
     down = skipped.union(line.node for line in nodes) - running
@@ -131,7 +141,7 @@ def _purge_running_cell(cli: CliContext) -> _Remains:
         *(f"erase the disk of {node}, which runs without it" for node in sorted(skipped & running)),
         "stop the cell's servers, and repeat this command before you reuse the cell's name",
     ]
-    return _Remains(steps, sorted(skipped))
+    return _Remains(steps, sorted(skipped), leftovers)
 
 
 def _list_some_tenants(conn: CliConnection) -> set[str]:
@@ -141,7 +151,7 @@ def _list_some_tenants(conn: CliConnection) -> set[str]:
     return {line.tenant for line in page.groups}
 
 
-def _delete_stopped_cell(settings: Settings) -> bool:
+def _delete_stopped_cell(settings: Settings, remains: _Remains) -> bool:
     """Delete a cell's objects, then its keys in etcd. Return whether the cell has left a trace."""
     cluster = settings.directory.cluster
     has_nodes = settings.site.cell in map_nodes_to_cells(settings.site.nodes).values()
@@ -150,7 +160,7 @@ def _delete_stopped_cell(settings: Settings) -> bool:
         with suppress(StoreMissing, FileNotFoundError), open_local_store(settings) as local:
             if (data / CELL_NAME).read_text("utf-8", "replace").strip() == settings.site.cell:
                 cluster = cluster or local.identity.store_id
-        return _delete_objects(settings, cluster) or bool(cluster) or has_nodes
+        return _delete_objects(settings, cluster, remains) or bool(cluster) or has_nodes
     from pinfold.backends.metadata.etcd_client import prefix_range_end
 
     with closing(connect_etcd_unless_directory_runs(settings)) as remote:
@@ -159,17 +169,17 @@ def _delete_stopped_cell(settings: Settings) -> bool:
             etcd.open_etcd_store(settings, remote, create=False, copied=True) as store,
         ):
             cluster = cluster or store.identity.store_id
-        had_objects = _delete_objects(settings, cluster)
+        had_objects = _delete_objects(settings, cluster, remains)
         remote.run_transaction(
             [], [remote.make_delete(each, prefix_range_end(each)) for each in ETCD_PREFIXES]
         )
     return had_objects or bool(cluster) or has_nodes
 
 
-def _delete_objects(settings: Settings, cluster: str) -> bool:
+def _delete_objects(settings: Settings, cluster: str, remains: _Remains) -> bool:
     """Empty the shared stores if their marks name `cluster`. Return whether any was marked."""
-    marked = list[Files]()
-    for store in settings.stores.values():
+    marked = dict[NodeName, SharedStore]()
+    for name, store in settings.stores.items():
         if isinstance(store.path, Path) and store.path.parent.is_dir() and not store.path.exists():
             continue
         if store.backend:
@@ -185,15 +195,17 @@ def _delete_objects(settings: Settings, cluster: str) -> bool:
                 f"file DATA/ssd/mark on the cell's nodes has this ID, pass --cluster {owner}"
             )
         if owner:
-            marked.append(shared._files)
+            marked[NodeName(name)] = shared
         elif any(map(parse_file_name, shared._files.walk())):
             raise ConfigError(f"{store.path} has objects but no ownership marker: empty it first")
     with ThreadPoolExecutor(32) as threads:
-        for files in marked:
+        for name, shared in marked.items():
+            files = shared._files
             with closing(files.walk()) as listing:
                 names = (n for n in listing if parse_file_name(n) or n.startswith(FENCE_PREFIX))
                 while batch := list(islice(names, BATCH)):
                     list(threads.map(files.remove, batch))
+            remains.leftovers += shared.sweep(name, has_writers=False).leftovers
             files.remove(MARK_NAME)  # last, so that a repeated command can still check the owner
     return bool(marked)
 

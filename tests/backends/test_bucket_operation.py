@@ -4,6 +4,7 @@ They run in process, on a memory store or a mock. `test_tier_bucket.py` uses a r
 """
 
 import os
+import re
 import threading
 import time
 from contextlib import closing, contextmanager
@@ -18,7 +19,7 @@ pytest.importorskip("obstore")
 from obstore.store import MemoryStore
 
 from pinfold.backends.tier import TierIo, TierRefused
-from pinfold.backends.tiers import objects, shared
+from pinfold.backends.tiers import objects, shared, uploads
 from pinfold.backends.tiers.bucket import BucketStore
 from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
@@ -26,7 +27,7 @@ from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks
 from pinfold.core.events import InstanceCloned, StoreListed, WorkFailed
-from pinfold.core.ids import Tier
+from pinfold.core.ids import CopyId, Tier
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance as Suite
 from tests.support.seaweed import local_aws_environment
@@ -37,6 +38,7 @@ from tests.support.waiting import WAIT_S, wait_until
 def memory(monkeypatch):
     memory = MemoryStore()
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
+    monkeypatch.setattr(uploads.BucketUploads, "list_incomplete", lambda _: [])
     return memory
 
 
@@ -197,6 +199,22 @@ def test_scan_renews_mark_and_fence(memory, tmp_path, monkeypatch):
     assert scan_and_find_young_files() == everything
 
 
+def test_listing_omits_deleted_objects_that_a_versioned_bucket_still_names(memory, monkeypatch):
+    store = BucketStore("s3://bucket")
+    store._objects.is_versioned = True
+    deleted, published_late = samples = [make_sample(number) for number in (1, 2)]
+    for sample in samples:
+        Suite.put(store, sample)
+    names = list(store._objects.walk())
+    monkeypatch.setattr(store._objects, "walk", lambda *_: (name for name in names))
+    for sample in samples:
+        store.release(sample.instance)
+    Suite.put(store, published_late)
+    assert scan(store).objects == (published_late.copy,)
+    monkeypatch.setattr(store._objects, "exists", None)  # one lookup is enough
+    assert [deleted.copy in scan(store).objects for _ in range(2)] == [False, False]
+
+
 @contextmanager
 def serve(handler):
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
@@ -273,3 +291,93 @@ def test_foreign_key_does_not_fail_the_listing(foreign):
 
     with serve(Handler):
         assert list(objects.BucketFiles("s3://bucket/kv").walk()) == ours
+
+
+@contextmanager
+def serve_uploads(keys, statuses):
+    """Yield the requests to a service that lists one upload per page, and ignores the prefix.
+
+    `statuses` has the status of each HTTP method that fails.
+    """
+    requests = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            after = parse_qs(urlsplit(self.path).query).get("key-marker", [""])[0]
+            key, *others = [each for each in sorted(keys) if each > after]
+            self.respond(
+                f"<ListMultipartUploadsResult><IsTruncated>{str(bool(others)).lower()}"
+                f"</IsTruncated><NextKeyMarker>{key}</NextKeyMarker><Upload><Key>{key}</Key>"
+                "<UploadId>7</UploadId></Upload></ListMultipartUploadsResult>"
+            )
+
+        def do_DELETE(self):
+            self.respond("")
+
+        def respond(self, body):
+            requests.append((self.command, self.path, self.headers["Authorization"]))
+            if status := statuses.get(self.command):
+                body = f"<Error><Code>{ERROR_CODES[status]}</Code></Error>"
+            self.send_response(status or 200)
+            self.end_headers()
+            self.wfile.write(body.encode())
+
+        def log_message(self, *_):
+            pass
+
+    with serve(Handler):
+        yield requests
+
+
+ERROR_CODES = {403: "AccessDenied", 404: "NoSuchUpload", 501: "NotImplemented", 503: "SlowDown"}
+UPLOAD = "kv/c0.5.0.blocks"
+
+
+def test_sweep_aborts_only_uploads_of_its_own_prefix():
+    others = ["c0.1.0.blocks", "kv/b/c0.2.0.blocks", "kv/notes", "kv2/c0.3.0.blocks"]
+    with serve_uploads([UPLOAD, *others], {"DELETE": 404}) as requests:
+        store = BucketStore("s3://bucket/kv")
+        assert store.sweep("cold") == ((CopyId(0, 5, 0),), ())
+        assert store.sweep("cold", has_writers=False) == ((), ())
+    aborted = [path for method, path, _ in requests if method == "DELETE"]
+    assert aborted == [f"/bucket/{UPLOAD}?uploadId=7"]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "is_confirmed", "advice"),
+    [
+        ({"GET": 403}, False, "(AccessDenied): allow s3:ListBucketMultipartUploads"),
+        ({"GET": 501}, False, "may remain in s3://bucket/kv"),
+        ({"DELETE": 403}, True, "(AccessDenied): allow s3:AbortMultipartUpload"),
+    ],
+)
+def test_refused_sweep_reports_a_leftover(statuses, is_confirmed, advice):
+    with serve_uploads([UPLOAD], statuses):
+        sweep = BucketStore("s3://bucket/kv").sweep("cold", has_writers=False)
+    (leftover,) = sweep.leftovers
+    assert (sweep.uploads, leftover.store, leftover.is_confirmed) == ((), "cold", is_confirmed)
+    assert advice in leftover.detail
+
+
+def test_sweep_fails_while_a_retry_may_succeed(monkeypatch):
+    monkeypatch.setattr(uploads, "ATTEMPTS", 1)
+    with serve_uploads([UPLOAD], {"GET": 503}):
+        store = BucketStore("s3://bucket/kv")
+        with pytest.raises(TierIo, match="SlowDown"):
+            store.sweep("cold")
+    with pytest.raises(TierIo, match="Could not connect"):
+        store.sweep("cold")
+
+
+def test_sweep_uses_the_environment_and_not_the_home_folder(monkeypatch, tmp_path):
+    (tmp_path / ".aws").mkdir()
+    (tmp_path / ".aws" / "config").write_text("not a configuration")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with serve_uploads([UPLOAD], {}) as requests, monkeypatch.context() as patch:
+        patch.setenv("AWS_PROFILE", "unknown")
+        patch.setenv("AWS_REGION", "eu-north-1")
+        patch.setenv("AWS_ENDPOINT_URL_S3", os.environ["AWS_ENDPOINT_URL"])
+        patch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
+        assert BucketStore("s3://bucket/kv").sweep("cold").leftovers == ()
+    ((_, _, authorization),) = requests
+    assert re.search(r"Credential=dummy/\d+/eu-north-1/s3/", authorization)

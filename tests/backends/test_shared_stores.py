@@ -23,6 +23,7 @@ from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
+from pinfold.backends.tiers.uploads import BucketUploads
 from pinfold.core.effects import ListStore, ReleaseInstance
 from pinfold.core.events import StoreListed
 from pinfold.core.ids import manifest_hash
@@ -136,6 +137,7 @@ def test_deletion_from_old_term_spares_object_reused_by_new_term(stalls_before, 
     requests = count()
     adopted = []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
+    monkeypatch.setattr(BucketUploads, "list_incomplete", lambda _: [])
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))
     TierConformance.put(steward, sample := make_sample(1))
 

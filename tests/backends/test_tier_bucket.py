@@ -23,8 +23,12 @@ from pinfold.backends.tiers.filetier import partial_file_name, published_file_na
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.objects import BucketFiles
 from pinfold.backends.tiers.tierset import TierSet
+from pinfold.cli.doctor.findings import OK, WARN
+from pinfold.cli.doctor.tiers import judge_shared_store, probe_shared_store
 from pinfold.core.effects import CloneInstance, Instance
+from pinfold.core.ids import CopyId
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.settings import StoreSettings
 from pinfold.settings.keys import key_file_path
 from pinfold.testing import ChaosCluster
 from pinfold.testing.samples import make_sample
@@ -33,8 +37,16 @@ from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.compatibility.releases import ROOT, run_server
 from tests.support import partial_hits
-from tests.support.processes import PINFOLD, make_cli_runner, suspend
-from tests.support.seaweed import BUCKET, fetch, observe_downloads, run_seaweed
+from tests.support.processes import FAST, PINFOLD, make_cli_runner, suspend
+from tests.support.seaweed import (
+    BUCKET,
+    connect_s3,
+    fetch,
+    list_uploads,
+    observe_downloads,
+    run_seaweed,
+    start_upload,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -331,3 +343,69 @@ def test_hit_costs_its_own_bytes(bucket_url):
     ):
         for store in ("plain", "packed"):
             partial_hits.check_hits_cost_their_bytes(cache, store, lambda: sum(pieces))
+
+
+def make_cluster_with_bucket(url):
+    values = FAST | {"stores.cold.path": url, "directory.scan": "1s"}
+    return LocalCluster(ClusterOptions(("n1", "n2"), values=values, stores=()))
+
+
+def move_to_bucket(cache, key):
+    cache.put_cache(key, [b"k", b"v"])
+    cache.move_cache(key, "cold")
+    wait_until(lambda: [copy.node for copy in cache.describe(key).copies] == ["cold"])
+
+
+def test_purge_aborts_the_uploads_without_a_running_owner(bucket_url, capfd):
+    s3 = connect_s3()
+    prefix = bucket_url.rpartition("/")[2]
+    with (
+        make_cluster_with_bucket(bucket_url) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        move_to_bucket(cache, make_key(0))
+        other = pinfold.Key("other", "model", "rev", pinfold.Layout(), "prefix", blocks=2)
+        move_to_bucket(cache, other)
+        purged, recorded = [cache.describe(key).copies[0].copy for key in (make_key(0), other)]
+        never_issued = CopyId(0, 1, 0)
+        kept = [f"{prefix}/{published_file_name(recorded)}", f"{prefix}2/c0.1.0.blocks"]
+        for key in *kept, *(f"{prefix}/{published_file_name(c)}" for c in (purged, never_issued)):
+            start_upload(s3, BUCKET, key)
+
+        result = make_cli_runner(capfd)(
+            "--endpoints", cluster.endpoint, "evict", "--tenant=team", "--timeout=15s", "--json"
+        )
+
+        assert (result.data["leftovers"], list_uploads(s3, BUCKET, prefix)) == ([], kept)
+        assert list(cache.get_cache(other).data) == [b"k", b"v"]
+
+
+def test_purge_names_a_versioned_bucket(capfd):
+    def set_versioning(status):
+        s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": status})
+
+    def judge(url):
+        return judge_shared_store("cold", probe_shared_store(StoreSettings(path=url)))
+
+    s3 = connect_s3()
+    name = "versioned"
+    s3.create_bucket(Bucket=name)
+    url = f"s3://{name}/kv"
+    with make_cluster_with_bucket(url) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        cli = make_cli_runner(capfd, ("--endpoints", f"main={cluster.endpoint}"))
+        move_to_bucket(cache, make_key(0))
+        assert judge(url).verdict == OK
+        set_versioning("Enabled")
+        assert (judge(url).verdict, "is or was versioned" in judge(url).sentence) == (WARN, True)
+        move_to_bucket(cache, make_key(1))
+        assert [list(cache.get_cache(make_key(n)).data) for n in (0, 1)] == [[b"k", b"v"]] * 2
+
+        result = cli("evict", "--tenant=team", "--timeout=15s", code=1)
+
+        assert "purged, except in the bucket of main/cold\n" in result.out
+        assert f"main/cold: {url} is or was versioned" in result.out
+        versions = s3.list_object_versions(Bucket=name, Prefix="kv/c")["Versions"]
+        kept = [each["Key"] for each in versions if each["Key"].endswith(".blocks")]
+        assert [BucketFiles(f"s3://{name}").exists(key) for key in kept] == [False, False]
+    set_versioning("Suspended")
+    assert [judge(each).verdict for each in (url, f"{url}-unmarked")] == [WARN, WARN]

@@ -6,6 +6,7 @@ from pinfold.cli.status import _estimate_hit_rates_by_cell, _format_status
 from pinfold.client.cells import merging
 from pinfold.core.answers import Awaited, StatusReport
 from pinfold.core.ids import Reason
+from pinfold.core.reports import Leftover
 
 
 def make_report(counters):
@@ -60,3 +61,12 @@ def test_purge_result_names_the_nodes_of_every_cell():
             for cell in ("c1", "c2")
         }
         assert getattr(merging.merge_await_responses(results), field) == ("c1/n1", "c2/n1")
+
+
+def test_purge_result_has_the_leftovers_of_every_cell():
+    leftovers = tuple(Leftover(f"{cell}/cold", "versioned", True) for cell in ("c1", "c2"))
+    results = {
+        each.store: Awaited(b"", "purged", -1, 0, Reason.NONE, leftovers=(each,))
+        for each in leftovers
+    }
+    assert merging.merge_await_responses(results).leftovers == leftovers

@@ -27,7 +27,7 @@ from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 from tests.support.kube import needs_programs
 from tests.support.live_folders import read_files
 from tests.support.processes import PINFOLD, SHORT_INTERVALS, make_cli_runner
-from tests.support.seaweed import BUCKET, run_seaweed
+from tests.support.seaweed import BUCKET, connect_s3, list_uploads, run_seaweed, start_upload
 from tests.support.site import Site, stop
 
 pytestmark = NEEDS_ETCD
@@ -247,4 +247,14 @@ def test_stopped_cell_loses_only_files_that_it_owns(make_site, cli, tmp_path):
 @needs_programs("weed")
 def test_stopped_cell_loses_only_objects_that_it_owns(make_site, cli, tmp_path):
     with run_seaweed(tmp_path):
+        s3 = connect_s3()
+        for cell in "ab":
+            start_upload(s3, BUCKET, f"kv/{cell}/c0.2.0.blocks")
         check_removal_of_stopped_cell(make_site, cli, f"s3://{BUCKET}/kv")
+        assert list_uploads(s3, BUCKET, "kv") == ["kv/a/c0.2.0.blocks"]
+
+        s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+        s3.put_object(Bucket=BUCKET, Key="versioned/b/mark", Body=b"b")
+        site = make_site("two", "ab", f"--store=cold=s3://{BUCKET}/versioned")
+        result = cli(*site.config, "remove-cell", "b", "--cluster=b", code=1)
+        assert f"cold: s3://{BUCKET}/versioned/b is or was versioned" in result.out

@@ -42,6 +42,7 @@ CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open"
 # Each large third-party library, with the layers (top-level folders) that may use it. Only one
 # module per layer may import the library.
 HEAVY_LIBRARIES: dict[str, set[str]] = {
+    "botocore": {"backends"},
     "click": {"pinfold"},
     "coverage": {"pinfold"},
     "google": {"backends"},

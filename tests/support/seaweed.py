@@ -39,6 +39,30 @@ def local_aws_environment(endpoint):
         yield
 
 
+def connect_s3():
+    """Return a client of the running server, for the requests that obstore lacks."""
+    from botocore.session import Session
+
+    return Session().create_client(
+        "s3",
+        region_name="us-east-1",
+        endpoint_url=os.environ["AWS_ENDPOINT_URL"],
+        aws_access_key_id="dummy",
+        aws_secret_access_key="dummy",
+    )
+
+
+def start_upload(s3, bucket, key):
+    """Leave an upload with one part, as a node does that crashes."""
+    upload = s3.create_multipart_upload(Bucket=bucket, Key=key)["UploadId"]
+    s3.upload_part(Bucket=bucket, Key=key, UploadId=upload, PartNumber=1, Body=b"secret")
+
+
+def list_uploads(s3, bucket, prefix):
+    uploads = s3.list_multipart_uploads(Bucket=bucket, Prefix=prefix).get("Uploads", [])
+    return sorted(each["Key"] for each in uploads)
+
+
 @contextmanager
 def observe_downloads(on_bytes):
     """Send new clients through a proxy, which reports the size of each piece of a response."""
@@ -84,7 +108,7 @@ def run_seaweed(folder):
     user = {
         "name": "test",
         "credentials": [{"accessKey": "dummy", "secretKey": "dummy"}],
-        "actions": ["Read", "Write", "List"],
+        "actions": ["Admin", "Read", "Write", "List"],
     }
     (folder / "keys.json").write_text(json.dumps({"identities": [user]}))
     command = [

@@ -31,6 +31,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.limits import TenantLimits
 from pinfold.core.plain import StoredRecord, added_field
+from pinfold.core.reports import Leftover
 
 FORMAT: Final = 7
 """Version of the record formats below. Metadata stores write it with every record.
@@ -286,6 +287,8 @@ class Purged(StoredRecord):
     - `last`: the highest revision in the ID of a purged copy, or 0 while groups are still being
       evicted.
     - `gone`: all purged data has been deleted.
+    - `leftovers`: what buckets kept of it when the purge ended. It is stored because a new term
+      reports the result before its first scans.
     """
 
     tenant: str
@@ -293,6 +296,7 @@ class Purged(StoredRecord):
     last: int = 0
     gone: bool = False
     revision: str = added_field("")
+    leftovers: tuple[Leftover, ...] = added_field(())
 
 
 SELF_KEY: Final = NodeName("")

@@ -10,7 +10,7 @@ from attrs import define
 from pinfold.core.directory.state.part import Part, TickTimes
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
-from pinfold.core.reports import InventoryEntry, StoreScanned
+from pinfold.core.reports import InventoryEntry, Leftover, StoreScanned
 from pinfold.core.sorted_ids import discard_sorted
 from pinfold.core.state_fields import UpdatedInPlace, soft
 
@@ -110,8 +110,10 @@ class StoreWatch(Part):
     scans: dict[NodeName, OrderedScan] = soft(dict)
     clean_scans: dict[NodeName, int] = soft(dict)
     """Per shared store, the revision at the start of the last scan that found no unrecorded
-    objects.
+    objects or uploads.
     """
+    leftovers: dict[NodeName, tuple[Leftover, ...]] = soft(dict)
+    """The shared stores whose last scan has reported leftovers."""
     unreadable_stores: dict[NodeName, int] = soft(dict)
     """Shared stores from which every fetch has failed, and the time of the first failure."""
     unreachable_stores: dict[NodeName, int] = soft(dict)
@@ -139,6 +141,12 @@ class StoreWatch(Part):
         scan = self.scans.get(store)
         if scan is not None and not scan.node:
             self.scans[store] = evolve(scan, due=now)
+
+    def set_leftovers(self, store: NodeName, leftovers: tuple[Leftover, ...]) -> None:
+        if leftovers:
+            self.leftovers[store] = leftovers
+        else:
+            self.leftovers.pop(store, None)
 
     def on_object_removed(self, store: NodeName, copy: CopyId) -> None:
         scan = self.scans.get(store)
@@ -177,6 +185,11 @@ class Purger(Part):
     purge_passes: dict[str, tuple[GroupId, bool]] = soft(dict)
     """Per running purge, the progress of its current pass over all groups: the last group examined,
     and whether the pass has found a copy that is still to be deleted.
+    """
+    emptied_at: dict[str, int] = soft(dict)
+    """Per purge that has no copy left, the revision since which all shared stores need a scan.
+
+    An earlier scan took the incomplete upload of a copy that was still recorded for a running one.
     """
     erasures: dict[str, int] = soft(dict)
     """Per purge that has no copy left, the revision that all nodes must report as `erased`."""

@@ -14,6 +14,7 @@ from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure
 from pinfold.cli.doctor.folders import FolderSpace, free_disk_bytes, probe_for_hang, probe_space
 from pinfold.core.errors import WorldError
+from pinfold.core.ids import NodeName
 from pinfold.settings import StoreSettings
 from pinfold.settings.memory import describe_memory_overcommit
 from pinfold.settings.sources import Config
@@ -58,6 +59,8 @@ class ProbedStoreFolder:
 class ProbedBucket:
     url: str
     mark: str | None
+    leftovers: tuple[str, ...] = ()
+    """Why a purge would leave data in the bucket."""
 
 
 ProbedSharedStore = ProbedStoreFolder | ProbedBucket | ProbeFailure
@@ -120,9 +123,12 @@ def probe_shared_store(store: StoreSettings) -> ProbedSharedStore:
 
 def _probe_bucket(url: str) -> ProbedBucket | ProbeFailure:
     try:
-        return ProbedBucket(url, open_shared_store(url).check(10, write=True))
+        store = open_shared_store(url)
+        mark = store.check(10, write=True)
+        leftovers = store.sweep(NodeName(url)).leftovers
     except WorldError as error:
         return ProbeFailure(str(error))
+    return ProbedBucket(url, mark, tuple(each.detail for each in leftovers))
 
 
 def judge_tiers(tiers: ProbedTiers) -> list[Finding]:
@@ -166,7 +172,10 @@ def judge_shared_store(name: str, store: ProbedSharedStore) -> Finding:
         return Finding(subject, FAIL, store.message)
     if isinstance(store, ProbedBucket):
         mark = f"marked {store.mark!r}" if store.mark else "not marked yet"
-        return Finding(subject, OK, f"{store.url} is readable and writable, and {mark}")
+        message = f"{store.url} is readable and writable, and {mark}"
+        if store.leftovers:
+            return Finding(subject, WARN, f"{message}. After a purge, {'; '.join(store.leftovers)}")
+        return Finding(subject, OK, message)
     free = format_rounded_size(store.space.free_bytes)
     capacity = format_size(store.space.needed_bytes)
     message = f"{store.path} has {free} free; up to {capacity} may be stored there"

@@ -107,4 +107,5 @@ def merge_await_responses(responses: Mapping[str, answers.Awaited]) -> answers.A
         missing_nodes=tuple(node for each in responses.values() for node in each.missing_nodes),
         wait_causes=tuple(cause for each in responses.values() for cause in each.wait_causes),
         skipped_disks=tuple(node for each in responses.values() for node in each.skipped_disks),
+        leftovers=tuple(leftover for each in responses.values() for leftover in each.leftovers),
     )

@@ -25,7 +25,15 @@ from pinfold.core.directory.state import (
 )
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import RETIRING, CopyId, NodeName, Reason, State, Tier
-from pinfold.core.reports import Condition, InventoryEntry, Part, StoreScanned, Symptom, TierFill
+from pinfold.core.reports import (
+    Condition,
+    InventoryEntry,
+    Leftover,
+    Part,
+    StoreScanned,
+    Symptom,
+    TierFill,
+)
 from tests.support.bare_directory import NOW, add_node, make_context
 from tests.support.directory_harness import (
     CLIENT,
@@ -604,3 +612,53 @@ def test_blocker_points_to_a_failing_disk() -> None:
         add_node(ctx, name)
         ctx.state.membership.links[name] = NodeLink(ready=True, symptoms=(Symptom(part, "", ""),))
     assert purging.describe_purge_blocker(ctx.state).endswith("(check the disk of n2)")
+
+
+def await_purge(world: DirectoryHarness, purge_id: str) -> Awaited:
+    return world.send_request(commands.Await(CLIENT, "w", "purged", node=NodeName(purge_id)))
+
+
+def report_scan(world: DirectoryHarness, **fields: Any) -> None:
+    """Answer the running scan with an empty listing, and let the purge notice."""
+    scan = world.state.store_watch.scans[STORE]
+    assert scan.node, "no scan runs"
+    fact = StoreScanned(STORE, world.state.meta.term, scan.number, (), page=1, **fields)
+    world.send_node_report(scan.node, fact)
+    world.advance(3_000)
+
+
+def test_purge_waits_for_the_upload_of_a_copy_that_was_recorded() -> None:
+    """A scan that is otherwise clean sees the upload before its copy is freed."""
+    world = DirectoryHarness(N1, N2, stores=10, scan_ms=5_000, repair_ms=1_000)
+    source = world.put("A")
+    target = world.start_move("A", STORE)
+    name = start_purge(world)
+    world.advance(3_000)
+    report_scan(world, uploads=(target,))
+    world.advance(3_000)
+    assert world.state.store_watch.scans[STORE].revision >= world.state.purges[name].last
+    for copy in source, target:
+        world.report_freed(copy)
+    freed = len(world.sent_orders(orders.FreeObject))
+    report_scan(world)  # it has listed the uploads before the node began this one
+    assert query_purge_outcome(world, name) == "timeout"
+    report_scan(world, uploads=(target,))
+    assert world.sent_orders(orders.FreeObject)[freed:] == [orders.FreeObject(target, STORE)]
+    assert query_purge_outcome(world, name) == "timeout"
+    report_scan(world)
+    assert query_purge_outcome(world, name) == "purged"
+
+
+def test_result_keeps_its_leftovers_until_the_next_purge() -> None:
+    world = DirectoryHarness(N1, stores=10, repair_ms=1_000)
+    for leftovers in (Leftover(STORE, "versioned", True),), ():
+        name = start_purge(world)
+        world.advance(3_000)
+        while query_purge_outcome(world, name) == "timeout":
+            report_scan(world, leftovers=leftovers)
+        assert await_purge(world, name).leftovers == leftovers
+    name = start_purge(world)
+    world.advance(3_000)
+    report_scan(world, leftovers=(leftover := Leftover(STORE, "unlisted", False),))
+    world.restart()
+    assert await_purge(world, name).leftovers == (leftover,)

@@ -592,3 +592,17 @@ def test_deletion_is_confirmed_by_a_scan_that_was_ordered_after_it(ordered, numb
     listing = ScanProgress(N1, number, 999, [[copy]])
     assert scans._remove_or_recheck_copies_missing_from_scan(ctx, listing, {}) == []
     assert get_role(ctx, copy) is role
+
+
+def test_upload_is_not_freed_while_its_object_may_be_adopted() -> None:
+    world = DirectoryHarness(N1, stores=10, scan_ms=1_000, repair_ms=1_000)
+    world.restore({})
+    world.register(N1, "b2")
+    upload = CopyId(0, 2, 0)
+    for expected in [], [orders.FreeObject(upload, STORE)]:
+        world.advance(2_000)
+        scan = world.state.store_watch.scans[STORE]
+        fact = reports.StoreScanned(STORE, world.state.meta.term, scan.number, (), page=1)
+        world.send_node_report(N1, evolve(fact, uploads=(upload,)))
+        assert world.sent_orders(orders.FreeObject) == expected
+        assert STORE not in world.state.store_watch.clean_scans
