@@ -149,7 +149,7 @@ def test_recipe_for_spot_hosts_leaves_a_healthy_cell(capfd):
         lose_host()  # without a notice
         wait_until(lambda: "n1 forgotten" in run_hook(f"{when_gone} --wait", code=None).out)
         cli("status", "--check")
-        assert cli("evict", "--tenant=t").out == "t  purged\n"
+        assert cli("evict", "--tenant=t").out == "t  purged\n1 groups deleted\n"
 
 
 def test_full_cell_waits_for_an_empty_node_unless_a_disk_is_ephemeral(capfd):
@@ -207,7 +207,7 @@ def test_purge_names_the_node_whose_disk_keeps_the_bytes(capfd, monkeypatch):
         assert cli("evict", "--tenant=t", "--json", code=1).data["skipped_disks"] == ["main/n1"]
         assert is_on_disk()
         cluster.restart("n1")
-        assert cli("evict", "--tenant=t").out == "t  purged\n"
+        assert cli("evict", "--tenant=t").out == "t  purged\n0 groups deleted\n"
         assert not is_on_disk()
 
 
