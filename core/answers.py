@@ -434,8 +434,8 @@ class Awaited:
     wait_causes: tuple[str, ...] = added_field(())
     """For a drain, why each of `missing_nodes` takes no group. An older directory gives none."""
     evicted_groups: int = added_field(-1)
-    """For `"drained"`, the groups that the drain has evicted on any node. An older directory gives
-    -1.
+    """For `"drained"`, the groups that the drain has evicted on any node, and for `"purged"`,
+    those that the purge has deleted. An older directory gives -1.
     """
     is_count_complete: bool = added_field(False)
     """False if `evicted_groups` omits the time before a directory's restart or failover."""

@@ -2,6 +2,8 @@
 
 from itertools import dropwhile
 
+from attrs import evolve
+
 from pinfold.cli.status import _estimate_hit_rates_by_cell, _format_status
 from pinfold.client.cells import merging
 from pinfold.core.answers import Awaited, StatusReport
@@ -70,3 +72,14 @@ def test_purge_result_has_the_leftovers_of_every_cell():
         for each in leftovers
     }
     assert merging.merge_await_responses(results).leftovers == leftovers
+
+
+def test_purge_result_adds_the_counts_of_the_cells():
+    def merge(*counts):
+        blank = Awaited(b"", "purged", -1, 0, Reason.NONE)
+        results = [evolve(blank, evicted_groups=n, is_count_complete=n >= 0) for n in counts]
+        merged = merging.merge_await_responses(dict(zip("ab", results, strict=True)))
+        return merged.evicted_groups, merged.is_count_complete
+
+    assert [merge(0, 0), merge(2, 3), merge(2, -1)] == [(0, True), (5, True), (2, False)]
+    assert merge(-1, -1) == (-1, False), "older directories count nothing"

@@ -91,7 +91,10 @@ def test_purge_deletes_every_group_created_before_it(
         assert cache.get_cache(make_key(written[-1])).data, "groups created later remain"
         assert len(list_block_files(cluster)) == cache.status().groups
         cli = make_cli_runner(capfd, ("--endpoints", cluster.endpoint, "--json"))
-        assert cli("evict", "--tenant", "t").data["outcome"] == "purged"
+        assert cli("evict", "--tenant", "misspelled").data["evicted_groups"] == 0
+        files = len(list_block_files(cluster))
+        result = cli("evict", "--tenant", "t").data
+        assert (result["outcome"], result["evicted_groups"]) == ("purged", files - 1)
         assert len(list_block_files(cluster)) == 1, "only the other tenant's file remains"
         assert "pass either a group" in cli("evict", code=2).err
 

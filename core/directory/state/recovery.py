@@ -12,7 +12,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName
 from pinfold.core.reports import InventoryEntry, Leftover, StoreScanned
 from pinfold.core.sorted_ids import discard_sorted
-from pinfold.core.state_fields import UpdatedInPlace, soft
+from pinfold.core.state_fields import UpdatedInPlace, soft, statistic
 
 
 @define
@@ -178,6 +178,14 @@ class StoreWatch(Part):
         return evolve(self, sought={})
 
 
+@define(frozen=True)
+class PurgeCount:
+    """How many groups a purge has evicted. By default, an earlier term may have evicted more."""
+
+    groups: int = 0
+    is_complete: bool = False
+
+
 @define
 class Purger(Part):
     """The progress of the running purges."""
@@ -193,6 +201,7 @@ class Purger(Part):
     """
     erasures: dict[str, int] = soft(dict)
     """Per purge that has no copy left, the revision that all nodes must report as `erased`."""
+    purge_counts: dict[str, PurgeCount] = statistic(dict)
 
     def list_due_times(self, times: TickTimes) -> Iterable[int]:
         if not self.purge_passes:

@@ -24,7 +24,7 @@ from pinfold.core.directory.state import (
     StoreSpec,
 )
 from pinfold.core.events import ForTenant
-from pinfold.core.ids import RETIRING, CopyId, NodeName, Reason, State, Tier
+from pinfold.core.ids import RETIRING, CopyId, NodeName, Reason, Role, State, Tier
 from pinfold.core.reports import (
     Condition,
     InventoryEntry,
@@ -662,3 +662,46 @@ def test_result_keeps_its_leftovers_until_the_next_purge() -> None:
     report_scan(world, leftovers=(leftover := Leftover(STORE, "unlisted", False),))
     world.restart()
     assert await_purge(world, name).leftovers == (leftover,)
+
+
+def finish_purge(world: DirectoryHarness, purge_id: str) -> tuple[int, bool]:
+    """Free all copies, and return the purge's count and whether that is complete."""
+    world.advance(1_000)
+    for copy in list(world.state.group_of):
+        if world.role_of(copy) is Role.FREEING:
+            world.report_freed(copy)
+    world.advance(3_000)
+    result = await_purge(world, purge_id)
+    assert result.outcome == "purged"
+    return result.evicted_groups, result.is_count_complete
+
+
+def test_purge_counts_each_group_that_it_deletes_once() -> None:
+    world = DirectoryHarness(purges_max=1)
+    for name in "ABC":
+        world.put(name)
+    assert finish_purge(world, world.execute(commands.Purge("misspelled")).purge) == (0, True)
+    world.execute(commands.Evict(group_id_of("C")))
+    pin = world.pin("A")
+    start_purge(world)
+    world.advance(1_000)
+    start_purge(world)  # as after an interrupted command
+    world.advance(1_000)
+    world.execute(commands.Unpin(pin))
+    assert finish_purge(world, T) == (2, True)
+    assert finish_purge(world, start_purge(world)) == (0, True)
+    assert list(world.state.purger.purge_counts) == [T]
+
+
+def test_count_is_incomplete_after_a_restart_or_during_an_adoption() -> None:
+    world = DirectoryHarness(N1)
+    world.put("A")
+    start_purge(world)
+    world.restart()
+    world.send_inventory(N1)
+    assert finish_purge(world, T) == (1, False)
+    world.restore()
+    start_purge(world)
+    world.register(N1, "b2")
+    assert finish_purge(world, T) == (0, False)
+    assert finish_purge(world, start_purge(world)) == (0, True)
