@@ -92,13 +92,13 @@ def test_custom_store_survives_restart_backup_and_restore(cli):
     config = ("--config", "data/pinfold.toml")
     keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), name, 1) for name in "ab"]
 
-    def check_data(cache):
+    def check_data(cache, tenants=("t",)):
         wait_until(lambda: cache.find_prefix(keys) == 2, "both groups are found")
         assert [bytes(cache.get_cache(key).data[0]) for key in keys] == [b"kv", b"kv"]
         report = cache.status()
         assert report.medium == "SQLite"
         # Unlike groups, limits cannot be recovered from the nodes.
-        assert [limits.tenant for limits in report.limits] == ["t"]
+        assert [limits.tenant for limits in report.limits] == list(tenants)
 
     with run_up() as cache:
         for key in keys:
@@ -114,7 +114,7 @@ def test_custom_store_survives_restart_backup_and_restore(cli):
         cli(*config, "limits", "later", "--read", "1GB/s")
     assert Path(cli(*config, "restore", "monday", "--json").data["kept"]).is_dir()
     with run_up() as cache:
-        check_data(cache)
+        check_data(cache, ("later", "t"))
     shutil.rmtree("data/directory")
     cli(*config, "restore", "monday")
     with run_up() as cache:
