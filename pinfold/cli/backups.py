@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count, islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -30,9 +30,9 @@ from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.key_backups import read_cell_key_history, restore_key_history
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
-from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryState
 from pinfold.core.driver import Outcome
-from pinfold.core.effects import Write
+from pinfold.core.effects import META, PURGES, RESTORED, TENANTS, Write
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
 from pinfold.settings.key_history import extend_key_history
@@ -149,9 +149,10 @@ def run_restore_command(
 
     Restores from BACKUP, from a copy that is already in the metadata folder, or with --from-nodes
     from no metadata at all. Stop the directory first. The previous metadata is kept, and its path
-    printed. All sessions end and nodes register again. Groups that nodes and shared stores report
-    are recovered, including those written after the backup. With --etcd, the store in etcd is
-    restored, and every directory must be stopped.
+    printed. If it is readable, its purges and tenant limits stay in force. All sessions end and
+    nodes register again. Groups that nodes and shared stores report are recovered, including those
+    written after the backup. With --etcd, the store in etcd is restored, and every directory must
+    be stopped.
     """
     from pinfold.backends.metadata.lmdb_folder import is_locked
 
@@ -176,6 +177,7 @@ def run_restore_command(
     previous = None
     if remote or is_custom:
         previous = _back_up_before_replacing(settings, remote, required=not (source or from_nodes))
+    replaced = _read_purges_and_limits(settings, previous if remote or is_custom else data)
     backup_source = None if from_nodes else source or previous or data
     stage = _stage_beside_custom_store if is_custom else _stage_new_store
     with (
@@ -188,18 +190,26 @@ def run_restore_command(
             if from_nodes
             else Directory.load(store.load())
         )
+        if replaced is not None and replaced.meta.store_id != state.meta.store_id:
+            replaced = None  # another cluster's
+        # A purge would also cover new copies whose revisions are not above its own.
+        last_purged = (
+            max([each.last for each in replaced.purges.values()] or [0]) if replaced else 0
+        )
         revision_floor = max(
             restoration.starting_revision_for_time(wall_time_ns()),
             after and after + restoration.revision_upper_bound_for_time(MARGIN_S),
         )
-        if revision_floor <= (last_revision := max(state.meta.revision, store.term)):
+        if revision_floor <= (last_revision := max(state.meta.revision, store.term, last_purged)):
             raise StoreError(
                 "this host's clock is behind the metadata or out of range: correct it, or pass "
                 f"--after {last_revision}"
             )
         machine = Directory(settings.directory_config(), state)
         sessions = len(state.sessions)
-        writes = machine.restore(0, revision_floor, cluster=cluster, adopt=not free_newer).persist
+        writes = machine.restore(
+            0, revision_floor, cluster=cluster, adopt=not free_newer, replaced=replaced
+        ).persist
         store.fence(state.meta.term)
         if store.commit(writes) is not Outcome.DONE:
             raise store.failure or StoreError(f"cannot write to {staged}")
@@ -218,6 +228,7 @@ def run_restore_command(
         "groups": groups,
         "sessions_ended": sessions,
         "kept": str(previous) if previous else "",
+        "has_kept_purges_and_limits": replaced is not None,
     }
     lines = [f"{location} is restored; {sessions} sessions have ended"]
     if free_newer:
@@ -231,8 +242,25 @@ def run_restore_command(
                 "and stores report them"
             )
         ]
+    if replaced is None:
+        lines += ["this cluster had no readable metadata: repeat its latest purges and limits"]
     lines += [f"the previous metadata is in {previous}"] if previous else []
     cli.print_result(document, lambda: lines)
+
+
+def _read_purges_and_limits(settings: Settings, folder: Path | None) -> DirectoryState | None:
+    """Return what a restore inherits from the metadata in `folder`, or None if it is unreadable."""
+    if folder is None:
+        return None
+    tables: dict[str, dict[Any, Any]] = {table: {} for table in (META, RESTORED, PURGES, TENANTS)}
+    try:
+        with open_lmdb_store(settings, folder) as store:
+            for table, key, record in store.scan():
+                if table in tables:
+                    tables[table][key] = record
+    except StoreError:
+        return None
+    return Directory.load(tables) if tables[META] else None
 
 
 @click.command("move-metadata")

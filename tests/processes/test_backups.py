@@ -16,11 +16,12 @@ from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core import effects
 from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
-from pinfold.core.directory.state import FORMAT, RECORD_TYPES
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES, Purged
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
 from pinfold.processes.probe import find_free_port
 from pinfold.verify.promises.records import is_absent
 from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
+from tests.support.live_folders import read_files
 from tests.support.processes import PINFOLD, Cli, make_cli_runner, make_small_cluster
 from tests.support.waiting import wait_until
 
@@ -154,6 +155,69 @@ def test_restore_with_free_newer_flag_drops_groups_newer_than_backup(
     cluster.restart("directory")
     cluster.wait_ready()
     assert groups.list_unreadable_groups() == [new]
+
+
+@pytest.mark.parametrize(
+    ("store", "source"),
+    [
+        ("lmdb", "backup"),
+        pytest.param("lmdb", "backup --free-newer", marks=pytest.mark.slow),
+        pytest.param("memory", "--from-nodes", marks=pytest.mark.slow),
+    ],
+)
+def test_restore_keeps_a_purge_for_a_node_that_was_down(
+    capfd, tmp_path, monkeypatch, store, source
+):
+    def has_purged_bytes():
+        return any(b"purged" * 9 in each for each in read_files(cluster.data / "n1").values())
+
+    monkeypatch.chdir(tmp_path)
+    with make_small_cluster(directory__store=store) as cluster:
+        cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+        groups = StoredGroups(cli, tmp_path)
+        purged, _ = [groups.put(name, "n1", "--tier", "ssd") for name in ("purged", "other")]
+        cli("backup", "backup", code=None)
+        cli("limits", "other", "--requests=700")
+        cluster_id = cli("status", "--json").data["store_id"]
+        cluster.terminate("n1")
+        cli("drain", "n1")
+        cli("evict", "--tenant=purged", code=1)
+        cluster.terminate("directory")
+        assert has_purged_bytes()
+
+        restored = cli("restore", *source.split(), f"--cluster={cluster_id}", "--json")
+
+        assert restored.data["has_kept_purges_and_limits"]
+        cluster.restart("directory")
+        cluster.restart("n1")
+        cluster.wait_ready()
+        wait_until(lambda: not has_purged_bytes(), "the node deletes the purged group")
+        wait_until(lambda: groups.list_unreadable_groups() == [purged], "only the other one hits")
+        assert "700 requests/s" in cli("limits", "other").out
+
+
+def test_restore_takes_purges_only_from_its_own_cluster_and_stays_above_them(capfd, tmp_path):
+    def restore(cluster, *flags, code=0):
+        arguments = "restore", "--from-nodes", f"--cluster={cluster}", f"--data={data}", *flags
+        return make_cli_runner(capfd)(*arguments, code=code)
+
+    def read_purges():
+        with LmdbStore(data, RECORD_TYPES, readonly=True, versions=FORMAT) as store:
+            return store.load()[effects.PURGES]
+
+    data = tmp_path / "directory"
+    purged = Purged("t", "", last=2**50 + 2**49, gone=True)  # from a clock in the future
+    with LmdbStore(
+        data, RECORD_TYPES, owner="directory/0", shard=0, store_id="c1", versions=FORMAT
+    ) as store:
+        store.fence(1)
+        meta = Directory.blank("c1").meta
+        store.commit([(effects.META, effects.META, meta), (effects.PURGES, "p", purged)])
+    assert f"pass --after {purged.last}" in restore("c1", code=1).err
+    assert "repeat" not in restore("c1", f"--after={purged.last}").out
+    assert read_purges() == {"p": purged}
+    assert "repeat its latest purges and limits" in restore("c2").out
+    assert read_purges() == {}
 
 
 def test_directory_refuses_a_copied_metadata_folder(

@@ -177,12 +177,18 @@ class DirectoryHarness:
         check_state_never_regresses(durable, self.state)
 
     def restore(
-        self, backup: dict[str, dict[Any, Any]] | None = None, *, adopt: bool = True
+        self,
+        backup: dict[str, dict[Any, Any]] | None = None,
+        *,
+        adopt: bool = True,
+        inherit: bool = False,
     ) -> None:
         """Replace the metadata store with `backup`, and restore the directory from it.
 
-        An empty `backup` means that all metadata is lost. None means the current metadata.
+        An empty `backup` means that all metadata is lost. None means the current metadata. With
+        `inherit`, the restore can read the metadata that it replaces.
         """
+        replaced = Directory.load(self.store.load()) if inherit else None
         tables = self.store.load() if backup is None else backup
         self.store = MemoryStore(RECORD_TYPES, store_id="hand")
         self.store.commit(
@@ -193,7 +199,10 @@ class DirectoryHarness:
         )
         self.restores += 1
         ready = self.directory.restore(
-            self.now, restoration.revision_upper_bound_for_time(self.restores), adopt=adopt
+            self.now,
+            restoration.revision_upper_bound_for_time(self.restores),
+            adopt=adopt,
+            replaced=replaced,
         )
         self.store.fence(self.state.meta.term)
         self._commit(ready)

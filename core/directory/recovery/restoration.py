@@ -13,13 +13,20 @@ from typing import Final
 
 from pinfold.core import effects
 from pinfold.core.directory.context import StepContext
-from pinfold.core.directory.handlers import membership, sessions
+from pinfold.core.directory.handlers import membership, purging, sessions
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import find_copy
-from pinfold.core.directory.state import SELF_KEY, Restored, build_group_record
+from pinfold.core.directory.state import (
+    SELF_KEY,
+    Copy,
+    DirectoryState,
+    Restored,
+    build_group_record,
+)
+from pinfold.core.effects import Write
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, Reason
+from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, GroupId, Reason
 
 REVISIONS_PER_SECOND: Final = 2**19
 """An upper bound on how many revisions, and how many terms, a directory issues per second.
@@ -94,18 +101,70 @@ def start_adopting_unrecorded_copies(ctx: StepContext) -> None:
     """
     state = ctx.state
     for group_id in tuple(state.groups):
-        for listed in state.copies[group_id]:
-            copy = find_copy(state.copies[group_id], listed.id)
-            if copy is not None and (copy.role is INCOMING or not copy.store):
-                migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
-        if state.groups[group_id].state is EVICTED:
-            ledger.delete_group_record(ctx, state.groups[group_id])
+        copies = [
+            each for each in state.copies[group_id] if each.role is INCOMING or not each.store
+        ]
+        _forget_copies(ctx, group_id, copies)
     previous = state.restored.get(SELF_KEY, Restored(0))
     state.restored[SELF_KEY] = evolve(previous, revision=ctx.revision)
     ctx.persist.append((effects.RESTORED, SELF_KEY, state.restored[SELF_KEY]))
+
+
+def _forget_copies(ctx: StepContext, group_id: GroupId, copies: list[Copy]) -> None:
+    """Remove copies from a group's record without an order, and the record with the last one."""
+    state = ctx.state
+    for listed in copies:
+        # The loss of one copy can change or remove the others.
+        if (copy := find_copy(state.copies[group_id], listed.id)) is not None:
+            migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
+    if state.groups[group_id].state is EVICTED:
+        ledger.delete_group_record(ctx, state.groups[group_id])
 
 
 def stop_adopting_unrecorded_copies(ctx: StepContext) -> None:
     """Turn off adoption after a restore, so that unrecorded copies are freed as garbage."""
     if ctx.state.restored.pop(SELF_KEY, None) is not None:
         ctx.persist.append((effects.RESTORED, SELF_KEY, None))
+
+
+def inherit_purges(state: DirectoryState, replaced: DirectoryState, purges_max: int) -> list[Write]:
+    """Add the purges of the metadata that a restore replaces. Of two, the later one counts."""
+    writes: list[Write] = []
+    for name, purged in replaced.purges.items():
+        own = state.purges.get(name)
+        # A purge in its first pass covers all that its metadata has.
+        own_reach = (own.last or state.meta.revision) if own else 0
+        if (purged.last or replaced.meta.revision) >= own_reach:
+            state.purges[name] = purged
+            writes.append((effects.PURGES, name, purged))
+    surplus = max(0, len(state.purges) - purges_max)
+    ended = [name for name, purged in state.purges.items() if purged.gone]
+    for name in sorted(ended, key=lambda each: state.purges[each].last)[:surplus]:
+        del state.purges[name]
+        writes.append((effects.PURGES, name, None))
+    return writes
+
+
+def forget_purged_copies(ctx: StepContext) -> None:
+    """Remove the copies that a backup lists from before a purge, which makes them garbage."""
+    state = ctx.state
+    for group in tuple(state.groups.values()):
+        purged = [
+            copy
+            for copy in state.copies[group.id]
+            if purging.is_copy_purged(state, group.spec, copy.id.revision)
+        ]
+        _forget_copies(ctx, group.id, purged)
+
+
+def inherit_limits(state: DirectoryState, replaced: DirectoryState) -> list[Write]:
+    """Take the tenant limits of the metadata that a restore replaces, unless that is older."""
+    if replaced.meta.revision < state.meta.revision:
+        return []
+    limits = dict(replaced.tenants)
+    if replaced.restored.get(SELF_KEY, Restored(0)).revision > state.meta.revision:
+        # A limit that only the backup has may not have been removed, but lost in a rebuild.
+        limits = state.tenants | limits
+    names = sorted({*state.tenants, *limits})
+    state.tenants = limits
+    return [(effects.TENANTS, name, limits.get(name)) for name in names]

@@ -27,7 +27,7 @@ from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
-from pinfold.core.directory.state import RECORD_TYPES
+from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.loops.broken_links import list_broken_links
 from pinfold.loops.ignored_files import list_ignored_files
 from pinfold.metrics import METRICS
@@ -38,6 +38,7 @@ from pinfold.settings.keys import make_key, read_key
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing import ChaosCluster
 from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.processes import make_cli_runner
 from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
@@ -338,3 +339,19 @@ def test_writes_resume_after_recovery_from_full_etcd_quota(tmp_path):
             wait_until(lambda: not cluster.status().trouble)
             cache.put_cache(make_cache_key(2), [BLOCK])
             assert cache.describe(make_cache_key(1)).holds
+
+
+def test_restore_in_etcd_keeps_later_purges_and_limits(etcd_server, tmp_path, capfd):
+    values = VALUES | {"etcd.endpoints": etcd_server.urls[0], "etcd.prefix": f"/{tmp_path.name}"}
+    with LocalCluster(ClusterOptions(("n1",), values=values, stores=())) as cluster:
+        cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+        cli("backup", str(tmp_path / "backup"))
+        cli("limits", "t", "--requests=7")
+        cli("evict", "--tenant=t", "--no-wait")
+        cluster.terminate("directory")
+        cli("restore", str(tmp_path / "backup"))
+    client = etcd_server.client(f"/{tmp_path.name}/0")
+    with EtcdStore(client, RECORD_TYPES, versions=FORMAT) as store:
+        tables = store.load()
+    assert [each.tenant for each in tables["purges"].values()] == ["t"]
+    assert tables["tenants"]["t"].requests_per_s == 7

@@ -3,11 +3,11 @@
 import pytest
 from attrs import evolve
 
-from pinfold.core import effects
+from pinfold.core import commands, effects
 from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers.membership import NO_BOOT
 from pinfold.core.directory.recovery import restoration
-from pinfold.core.directory.state import SELF_KEY, GroupRecord, Restored
+from pinfold.core.directory.state import SELF_KEY, GroupRecord, Purged, Restored
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import State
 from tests.support.bare_directory import add_group, add_node, make_context
@@ -78,3 +78,104 @@ def test_adoption_is_turned_off_once():
         restoration.stop_adopting_unrecorded_copies(ctx)
         assert ctx.persist == [(effects.RESTORED, SELF_KEY, None)]
     assert ctx.state.restored == {N1: Restored(1)}
+
+
+def purge_model(world, model=""):
+    name = world.execute(commands.Purge("t", model)).purge
+    world.advance(1_000)
+    return name
+
+
+@pytest.mark.parametrize("adopt", [True, False])
+def test_restore_drops_what_a_later_purge_has_deleted(adopt):
+    world = DirectoryHarness(N1, N2, stores=10)
+    purge_model(world)
+    for name in "AB":
+        world.put(name)
+    world.move_and_commit("B", STORE)
+    world.pin("B")
+    backup = world.store.load()
+    name = purge_model(world)
+    purged = world.state.purges[name]
+    world.restore(backup, adopt=adopt, inherit=True)
+    assert (world.state.purges, dict(world.state.groups)) == ({name: purged}, {})
+
+
+def test_restore_spares_what_is_newer_than_a_purge():
+    world = DirectoryHarness(N1)
+    name = purge_model(world)
+    older = world.store.load()
+    purge_model(world)
+    purged = world.state.purges[name]
+    world.put("A")
+    newer = world.store.load()
+    world.restore(newer, adopt=False, inherit=True)
+    assert list(world.state.groups) == [group_id_of("A")]
+    world.restore(older)
+    world.restore(newer, adopt=False, inherit=True)
+    assert (world.state.purges[name].last, len(world.state.groups)) == (purged.last, 1)
+
+
+def test_purge_in_its_first_pass_reaches_as_far_as_its_metadata():
+    def inherit(own, replaced):
+        states = [make_context().state for _ in range(2)]
+        for state, (revision, last) in zip(states, (own, replaced), strict=True):
+            state.meta = evolve(state.meta, revision=revision)
+            state.purges["p"] = Purged("t", "", last)
+        restoration.inherit_purges(*states, purges_max=1)
+        return states[0].purges["p"].last
+
+    assert inherit(own=(10, 0), replaced=(30, 20)) == 20
+    assert inherit(own=(10, 5), replaced=(30, 0)) == 0
+    assert inherit(own=(30, 0), replaced=(10, 5)) == 0
+    assert inherit(own=(30, 20), replaced=(10, 0)) == 20
+
+
+def test_restore_keeps_the_latest_purges_within_their_limit():
+    world = DirectoryHarness(N1, purges_max=2)
+    names = []
+    for model in "abc":
+        backup = world.store.load()
+        names.append(purge_model(world, model))
+        world.advance(3_000)
+    world.restore(backup, inherit=True)
+    assert sorted(world.state.purges) == sorted(names[1:])
+
+
+def set_limits(world, **rates):
+    for tenant, value in rates.items():
+        world.execute(commands.SetLimits(tenant, requests_per_s=value))
+
+
+def list_limits(world):
+    return {tenant: limits.requests_per_s for tenant, limits in world.state.tenants.items()}
+
+
+def test_restore_keeps_added_changed_and_removed_limits():
+    world = DirectoryHarness(N1)
+    set_limits(world, changed=1, removed=1)
+    backup = world.store.load()
+    set_limits(world, added=2, changed=2, removed=0)
+    world.restore(backup, inherit=True)
+    assert list_limits(world) == {"added": 2, "changed": 2}
+    world.restore({}, inherit=True)
+    assert list_limits(world) == {"added": 2, "changed": 2}
+
+
+def test_backup_brings_back_the_limits_that_a_rebuild_has_lost():
+    world = DirectoryHarness(N1)
+    set_limits(world, lost=1, changed=1)
+    backup = world.store.load()
+    world.restore({})
+    set_limits(world, changed=2)
+    world.restore(backup, inherit=True)
+    assert list_limits(world) == {"lost": 1, "changed": 2}
+
+
+def test_backup_that_is_newer_than_the_metadata_keeps_its_limits():
+    world = DirectoryHarness(N1)
+    set_limits(world, changed=1, removed=1)
+    replaced = world.state.copy()
+    set_limits(world, changed=2, removed=0)
+    assert restoration.inherit_limits(world.state, replaced) == []
+    assert list_limits(world) == {"changed": 2}
