@@ -54,7 +54,7 @@ class BucketStore(SharedStore):
         self._is_upload_released: dict[CopyId, bool] = {}
         """For each copy with an upload at the last sweep, whether it has been released."""
         self._deleted: dict[CopyId, bool] = {}
-        """The deletions that the next listing must omit, and whether a lookup has confirmed each."""
+        """The deletions that the next listing omits, and whether a lookup has confirmed each."""
         self._deleted_before_listing: dict[CopyId, bool] = {}
 
     def check(self, timeout_s: float = STARTUP_TIMEOUT_S, *, write: bool = False) -> str:

@@ -21,7 +21,7 @@ from pinfold.cli.common import (
 )
 from pinfold.cli.data import describe_group
 from pinfold.cli.node_names import resolve_node_name
-from pinfold.cli.problems import describe_purge_wait
+from pinfold.cli.problems import VARIANTS_MAX, describe_purge_wait
 from pinfold.cli.waits import (
     POLL_MS,
     explain_lost_contact,
@@ -34,6 +34,8 @@ from pinfold.core import answers, commands
 from pinfold.core.ids import CopyId, GroupId, NodeName, Reason, Role
 from pinfold.core.reports import Leftover
 from pinfold.system.clock import monotonic_ms
+
+STATUS_TIMEOUT_MS = 1_000
 
 WAIT_OPTION = click.option(
     "--wait/--no-wait",
@@ -207,9 +209,23 @@ def wait_for_purge(
     cli: CliContext, conn: CliConnection, accepted: answers.PurgeAccepted
 ) -> answers.Awaited:
     query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
-    return wait_with_progress(
-        cli, conn, query, lambda last: f"the purge continues and {describe_purge_wait(last)}"
-    )
+
+    def format_progress(last: answers.Awaited) -> str:
+        wait = f"the purge continues and {describe_purge_wait(last)}"
+        return "; ".join([wait, *_describe_stuck_nodes(conn)])
+
+    return wait_with_progress(cli, conn, query, format_progress)
+
+
+def _describe_stuck_nodes(conn: CliConnection) -> list[str]:
+    """Return what some nodes report as stuck, such as a deletion. A tenant's key sees none."""
+    try:
+        nodes = conn.fetch_status(STATUS_TIMEOUT_MS).nodes
+    except CallFailed:  # the wait itself reports a silent directory
+        return []
+    stuck = [line for line in nodes if line.stuck][:VARIANTS_MAX]
+    # Failed deletions come last in a node's report.
+    return [f"{line.node} is stuck: {line.stuck[-1]}" for line in stuck]
 
 
 def _describe_unpurged_places(skipped_disks: Sequence[str], leftovers: Sequence[Leftover]) -> str:

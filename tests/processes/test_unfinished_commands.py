@@ -5,7 +5,9 @@ import pytest
 import pinfold
 from pinfold.cli.common import CliContext
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import make_cli_runner, make_small_cluster
+from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.processes import FAST, make_cli_runner, make_small_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
 SHORT_WAIT = "--timeout=500ms"
@@ -66,3 +68,13 @@ def test_eviction_that_skips_a_cell_exits_with_3(cluster, cache, capfd, monkeypa
         result = cli("evict", put_group(cache, wait).hex(), wait, code=3)
         assert result.data["skipped_cells"] == ["b"]
         assert "cell b is not responding" in result.err
+
+
+def test_waiting_purge_names_the_deletion_that_fails(capfd):
+    with ChaosCluster(ClusterOptions(("n1",), values=FAST, stores=())) as cluster:
+        cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+        key = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
+        copy = cluster.connect().put_cache(key, [b"kv"], tier=pinfold.Tier.SSD).copy
+        cause = f"n1 is stuck: release of {copy} in SSD failed"
+        with cluster.write_protect_disk("n1"):
+            wait_until(lambda: cause in cli("evict", "--tenant=t", SHORT_WAIT, code=1).err)
