@@ -193,11 +193,11 @@ def test_waiters_expire_with_their_last_outcome() -> None:
     ctx.now += 5
     queries.expire_waiters(ctx)
     assert [reply.message.answer for reply in ctx.reply] == [
-        Awaited(GroupId(b""), outcome, -1, 0, Reason.NONE, blocker, copies_left=copies)
-        for outcome, blocker, copies in (
-            ("timeout", "an inventory from n2", -1),
-            ("purged", "", -1),
-            ("timeout", "", 1),
+        Awaited(GroupId(b""), outcome, -1, 0, Reason.NONE, blocker, **counts)
+        for outcome, blocker, counts in (
+            ("timeout", "an inventory from n2", {}),
+            ("purged", "", {"evicted_groups": 0}),
+            ("timeout", "", {"copies_left": 1}),
         )
     ]
     assert list(d.state.waits.waiters) == [(CLIENT, "4")]
