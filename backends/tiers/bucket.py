@@ -186,9 +186,9 @@ class BucketStore(SharedStore):
         return number, more, tuple([copy for copy in copies if copy not in deleted])
 
     def _is_deleted(self, copy: CopyId) -> bool:
-        if copy not in self._deleted_before_listing:
+        is_confirmed = self._deleted.get(copy, self._deleted_before_listing.get(copy))
+        if is_confirmed is None:
             return False
-        is_confirmed = self._deleted_before_listing[copy]
         # A delayed upload may have published the object after its deletion.
         names = published_file_name(copy), partial_file_name(copy)
         return is_confirmed or not any(map(self._objects.exists, names))
