@@ -380,6 +380,23 @@ def test_purge_aborts_the_uploads_without_a_running_owner(bucket_url, capfd):
         assert list(cache.get_cache(other).data) == [b"k", b"v"]
 
 
+@pytest.mark.slow
+def test_purge_succeeds_with_a_notice_if_uploads_cannot_be_listed(bucket_url, capfd):
+    notice = f"parts of interrupted uploads may remain in {bucket_url}"
+    with (
+        observe_downloads(bool, denied=f"GET /{BUCKET}?uploads".encode()),
+        make_cluster_with_bucket(bucket_url) as cluster,
+        pinfold.connect(cluster.endpoint) as cache,
+    ):
+        move_to_bucket(cache, make_key(0))
+        cli = make_cli_runner(capfd, ("--endpoints", cluster.endpoint))
+        result = cli("evict", "--tenant=team", "--timeout=15s")
+        assert result.out.startswith(f"team  purged\n1 groups deleted\ncold: {notice}")
+        finding = judge_shared_store("cold", probe_shared_store(StoreSettings(path=bucket_url)))
+        assert (finding.verdict, notice in finding.sentence) == (WARN, True)
+    assert BucketStore(bucket_url).copies() == ()
+
+
 def test_purge_names_a_versioned_bucket(capfd):
     def set_versioning(status):
         s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": status})

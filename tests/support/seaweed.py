@@ -16,6 +16,9 @@ import pytest
 from tests.support.waiting import wait_until
 
 BUCKET = "cache"
+ACCESS_DENIED = (
+    b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n<Error><Code>AccessDenied</Code></Error>"
+)
 fetch = build_opener(ProxyHandler({})).open
 
 
@@ -64,8 +67,11 @@ def list_uploads(s3, bucket, prefix):
 
 
 @contextmanager
-def observe_downloads(on_bytes):
-    """Send new clients through a proxy, which reports the size of each piece of a response."""
+def observe_downloads(on_bytes, *, denied=None):
+    """Send new clients through a proxy, which reports the size of each piece of a response.
+
+    It answers a request that starts with the bytes `denied` itself, as a policy would.
+    """
     port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
 
     def forward(client, *_):
@@ -73,6 +79,9 @@ def observe_downloads(on_bytes):
             while True:
                 source = select.select([client, server], [], [])[0][0]
                 if not (data := source.recv(1 << 16)):
+                    return
+                if denied and data.startswith(denied):
+                    client.sendall(ACCESS_DENIED)
                     return
                 if source is server:
                     on_bytes(len(data))
