@@ -381,3 +381,28 @@ def test_sweep_uses_the_environment_and_not_the_home_folder(monkeypatch, tmp_pat
         assert BucketStore("s3://bucket/kv").sweep("cold").leftovers == ()
     ((_, _, authorization),) = requests
     assert re.search(r"Credential=dummy/\d+/eu-north-1/s3/", authorization)
+
+
+def test_sweep_aborts_an_upload_only_after_its_release(monkeypatch):
+    monkeypatch.setattr(objects, "S3Store", lambda *_, **__: MemoryStore())
+    with serve_uploads([UPLOAD], {}) as requests:
+        store = BucketStore("s3://bucket/kv")
+        (copy,) = store.sweep("cold").uploads
+        assert store.sweep("cold").uploads == (copy,)
+        store.release(Instance(copy, Tier.REMOTE_SSD))
+        assert store.sweep("cold").uploads == ()
+    assert [method for method, _, _ in requests] == ["GET", "GET", "GET", "DELETE"]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "host"),
+    [("http://bucket.localhost:1", "bucket.localhost:1"), ("", "bucket.s3.amazonaws.com")],
+)
+def test_virtual_host_names_the_bucket_once(monkeypatch, endpoint, host):
+    """Signing a URL sends no request."""
+    with local_aws_environment("http://127.0.0.1:1"), monkeypatch.context() as patch:
+        patch.setenv("AWS_ENDPOINT_URL", endpoint)
+        patch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true")
+        client = uploads.BucketUploads("s3://bucket/kv")._client
+        url = client.generate_presigned_url("list_multipart_uploads", {"Bucket": "bucket"})
+    assert re.sub(r"\.us-east-1", "", urlsplit(url).netloc) == host
