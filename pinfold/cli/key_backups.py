@@ -31,7 +31,7 @@ def restore_key_history(
 ) -> None:
     """Give the metadata folder, and `remote` if given, all that they and the source know."""
     histories = [read_cell_key_history(settings), read_key_history(backup) if backup else None]
-    if from_nodes and (settings.site.folder or (settings.node.data / NODE_MARKER_NAME).exists()):
+    if from_nodes and (settings.keys.file or (settings.node.data / NODE_MARKER_NAME).exists()):
         histories.append({})
     known = [history for history in histories if history is not None]
     if not known:

@@ -17,7 +17,7 @@ from pinfold.backends.tiers.fence import FENCE_PREFIX
 from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.backends.tiers.filetier import parse_file_name
 from pinfold.backends.tiers.shared import SharedStore
-from pinfold.cli.allowlists import select_whole_site, update_etcd_allowlist
+from pinfold.cli.allowlists import Roles, select_whole_site, update_etcd_allowlist
 from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import CliContext, pass_cli, setting_option
@@ -91,8 +91,7 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     if is_running and settings.etcd.endpoints:
         # Later revocations no longer reach this cell.
         update_etcd_allowlist(settings, lambda _: {}, None)
-    if settings.site.folder:
-        _remove_nodes(cli, Path(settings.site.folder), name)
+    revoked = _remove_nodes(cli, Path(settings.site.folder), name) if settings.site.folder else {}
     print_result_and_raise(
         cli,
         {"cell": name, "outcome": "removed", "next": remains.steps, "leftovers": remains.leftovers},
@@ -103,6 +102,8 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
         ],
         make_incomplete_purge_error(remains.skipped_disks, remains.leftovers),
     )
+    for role, keys in revoked.items():
+        confirm_revocation(cli, role, keys)
 
 
 def _make_unknown_cell_error(cells: Cells, name: str) -> ConfigError:
@@ -210,21 +211,21 @@ def _delete_objects(settings: Settings, cluster: str, remains: _Remains) -> bool
     return bool(marked)
 
 
-def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
-    """Revoke the keys of a cell's nodes, and remove the nodes from the site's files."""
+def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> dict[str, Roles]:
+    """Remove a cell's nodes from the site's files, and return their revoked keys by role."""
     file = folder / CONFIG_NAME
     values = collect_site_settings(load(file=file), str(file))
     members = map_nodes_to_cells(values["site.nodes"])
-    if not (revoked := {f"node:{node}" for node in members if members[node] == cell}):
-        return
-    for role in sorted(revoked):
-        if keys := revoke_keys(cli, role):
-            confirm_revocation(cli, role, keys)
+    if not (roles := [f"node:{node}" for node in members if members[node] == cell]):
+        return {}
+    revoked = {role: keys for role in roles if (keys := revoke_keys(cli, role))}
+    for role in roles:
         key_file_path(folder, role).unlink(missing_ok=True)
     values["site.nodes"] = [
         f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell
     ]
     write_atomically(file, format_toml(values))
+    return revoked
 
 
 COMMANDS = (run_remove_cell_command,)

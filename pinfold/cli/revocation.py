@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 import time
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -51,8 +52,8 @@ SETTLE_MS = 3_000
 POLL_S: Final = 0.1
 PARALLEL_PROBES_MAX: Final = 16
 CHART_REMEDY: Final = (
-    "With the Helm chart, update the Secret from the folder in which this command has revoked "
-    "the key, and repeat it in a directory's pod"
+    "With the Helm chart, revoke the key in the site's folder, update the Secret from there, and "
+    "repeat the command in a directory's pod"
 )
 
 
@@ -133,7 +134,10 @@ def confirm_revocation(cli: CliContext, key_or_role: str, revoked: Roles) -> Non
                 "memory: restart it if the key was used in a container or by another user there"
             )
     if problems:
-        message = f"the revocation is not done: {'; '.join(problems)}. Then repeat this command"
+        message = (
+            f"the revocation is not done: {'; '.join(problems)}. Then confirm it with "
+            f"`pinfold keys remove {shlex.quote(key_or_role)}`"
+        )
         needs_allowlist = any(each.directory for each in doubts.values())
         raise WorldError(f"{message}. {CHART_REMEDY}" if needs_allowlist else message)
 

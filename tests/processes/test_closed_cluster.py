@@ -161,6 +161,20 @@ def test_restored_data_still_needs_its_keys(stopped_site, cli, tmp_path, source)
     )
 
 
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_rebuilt_metadata_needs_keys_if_the_command_has_one(cli, has_keys):
+    cli("keys", "cluster", "keys")
+    key = ["--key=keys/directory.key"] if has_keys else []
+    cli("restore", "--from-nodes", "--cluster=abc", "--data=d", *key)
+
+    start = "directory", "--data=d", "--bind=127.0.0.1:0"
+    if has_keys:
+        assert "protected" in expect_refusal(*start)
+    else:
+        with serve(*start) as ready:
+            assert ready["cluster"] == "abc"
+
+
 def test_opening_the_data_once_does_not_open_it_for_good(stopped_site, tmp_path):
     (tmp_path / "d/site").unlink()  # as release 0.11 leaves the folder outside a site
     with (

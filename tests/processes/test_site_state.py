@@ -206,6 +206,18 @@ def test_removed_cell_leaves_no_data(make_site, cli, etcd, on_etcd, tmp_path):
         assert message in cli(*site.config, "remove-cell", name, code=2).err
 
 
+def test_removal_fails_until_the_other_cells_drop_its_nodes(make_site, cli):
+    site = make_site("one", "ab", "--nodes=a/a1,b/b1,b/b2")
+
+    result = cli(*site.config, "remove-cell", "b", code=1)
+
+    assert "cell b removed" in result.out
+    assert "confirm it with `pinfold keys remove node:b1`" in result.err
+    assert "node:b" not in cli(*site.config, "keys", "list").out
+    site.start("directory")
+    cli(*site.config, "keys", "remove", "node:b1")
+
+
 def test_removal_fails_if_a_disk_keeps_data(make_site, cli, tmp_path):
     fast = [f"--set={name}={value}" for name, value in SHORT_INTERVALS.items()]
     site = make_site("one", "ab", "--nodes=a/a1,b/b1,b/b2", *fast)
