@@ -22,7 +22,9 @@ def allocate_block_and_list_reallocated(engine):
     # vLLM announces each request to all connectors, also if another one loads it.
     connector._manager.places.add_request("other", priority=0, tokens=1)
     connector.update_state_after_alloc(
-        SimpleNamespace(request_id="other"), SimpleNamespace(blocks=([cached, new],)), 0
+        SimpleNamespace(request_id="other", block_hashes=[]),
+        SimpleNamespace(blocks=([cached, new],)),
+        0,
     )
     reported = connector.scheduler._current_batch_allocated_block_ids
     return [reported.pop() for _ in range(len(reported))]
