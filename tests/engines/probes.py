@@ -2,6 +2,7 @@
 
 import os
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -42,11 +43,12 @@ def change_one_weight(engine, reset):
 
 def scale_first_norm(engine, factor):
     """A power of two can be undone exactly, and 1 changes nothing."""
+    engine.llm.apply_model(partial(_scale_first_norm_of, factor=factor))
 
-    def scale(model):
-        model.model.layers[0].input_layernorm.weight.data *= factor
 
-    engine.llm.apply_model(scale)
+def _scale_first_norm_of(model, factor):
+    """Not a closure, because vLLM pickles it for the workers of a tensor-parallel engine."""
+    model.model.layers[0].input_layernorm.weight.data *= factor
 
 
 def call_workers(engine, method):
