@@ -16,6 +16,7 @@ FIXED_SETTINGS = {
         StoreSpec.name NodeConfig.directories NodeConfig.owners ClientConfig.directories""",
     "is deprecated and ignored": "NodeConfig.block_bytes ClientConfig.optimistic_reads",
     "is already so small that the store fills": "StoreSpec.capacity",
+    "makes the directory exit if a store is too full, which ends a run": "StoreSpec.may_shrink",
     "is a timer, against which the seeds vary delays, pauses and clock rates instead": """
         DirectoryConfig.node_lease_ms DirectoryConfig.grace_ms DirectoryConfig.write_ms
         DirectoryConfig.move_ms DirectoryConfig.lease_save_ms DirectoryConfig.repair_ms

@@ -49,6 +49,7 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     name: values
     for names, values in {
         "client token": ("",),  # the client fills these in
+        "key_or_role": ("", "admin"),
         "session": (0, 0, 1),
         "tenant": ("t", "t", "u", "u", "*", ""),
         "model": ("m", "m2"),
