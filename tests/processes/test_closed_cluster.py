@@ -9,7 +9,7 @@ import pytest
 
 import pinfold
 from pinfold.processes.probe import find_free_port
-from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.etcd_server import EtcdServer
 from tests.support.live_folders import read_files
 from tests.support.other_user import NEEDS_ROOT, OTHER_USER, read_secret_as
 from tests.support.processes import PINFOLD, make_cli_runner
@@ -202,57 +202,55 @@ def test_site_refuses_a_remote_etcd_without_credentials(cli, tmp_path):
     assert "etcd.allow_anonymous" in expect_refusal(*start)
 
 
-class TestWithEtcd:
-    pytestmark = NEEDS_ETCD
+@pytest.fixture
+def etcd(tmp_path_factory):
+    if not shutil.which("etcd"):
+        pytest.skip("needs etcd: apt install etcd-server")
+    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
+        yield server
 
-    @pytest.fixture
-    def etcd(self, tmp_path_factory):
-        with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-            yield server
 
-    def test_store_with_an_allowlist_needs_a_key(self, cli, etcd, tmp_path):
-        flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}"
-        cli("site", "site", *flags)
-        with Site(tmp_path / "site") as site:
-            stop(site.start("directory"))
-        client = etcd.client("/pinfold")
-        before = client.read_prefix_snapshot(b"c1/0/c/term")
+def test_store_with_an_allowlist_needs_a_key(cli, etcd, tmp_path):
+    flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}"
+    cli("site", "site", *flags)
+    with Site(tmp_path / "site") as site:
+        stop(site.start("directory"))
+    client = etcd.client("/pinfold")
+    before = client.read_prefix_snapshot(b"c1/0/c/term")
 
-        start = "directory", f"--bind=127.0.0.1:{find_free_port()}", flags[1], "--cell=c1"
-        assert "protected" in expect_refusal(
-            *start, "--set=etcd.prefix=/pinfold/c1", "--endpoints=c1=:1"
-        )
+    start = "directory", f"--bind=127.0.0.1:{find_free_port()}", flags[1], "--cell=c1"
+    assert "protected" in expect_refusal(
+        *start, "--set=etcd.prefix=/pinfold/c1", "--endpoints=c1=:1"
+    )
 
-        assert client.read_prefix_snapshot(b"c1/0/c/term") == before != {}
+    assert client.read_prefix_snapshot(b"c1/0/c/term") == before != {}
 
-    def test_doctor_tries_an_anonymous_write(self, cli, etcd, tmp_path):
-        def find_verdicts(url, *flags):
-            report = cli(f"--set=etcd.endpoints={url}", *flags, "doctor", "--json", code=None).data
-            return [
-                each["verdict"]
-                for each in report["findings"]
-                if "anonymous writes" in each["sentence"]
-            ]
 
-        cli("keys", "cluster", "keys")
-        keys = "--key=keys/directory.key"
-        # A connection to this address stays on loopback, but the address is not a loopback one.
-        remote = etcd.urls[0].replace("127.0.0.1", "0.0.0.0")
-        before = etcd.client("/pinfold").read_prefix_snapshot(b"").revision
-
-        assert find_verdicts(etcd.urls[0], keys) == ["warn"]
-        assert find_verdicts(remote, keys) == ["fail"]
-        assert find_verdicts(remote, keys, "--set=etcd.allow_anonymous=true") == ["warn"]
-        assert etcd.client("/pinfold").read_prefix_snapshot(b"").revision == before
-        login = [
-            f"--set=etcd.{name}={value}" for name, value in etcd.enable_login(tmp_path).items()
+def test_doctor_tries_an_anonymous_write(cli, etcd, tmp_path):
+    def find_verdicts(url, *flags):
+        report = cli(f"--set=etcd.endpoints={url}", *flags, "doctor", "--json", code=None).data
+        return [
+            each["verdict"] for each in report["findings"] if "anonymous writes" in each["sentence"]
         ]
-        assert find_verdicts(remote, keys, *login) == []
 
-    def test_status_shows_that_an_anonymous_etcd_is_allowed(self, cli, etcd, tmp_path):
-        remote = etcd.urls[0].replace("127.0.0.1", "0.0.0.0")
-        flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={remote}"
-        cli("site", "site", *flags, "--set=etcd.allow_anonymous=true")
-        with Site(tmp_path / "site") as site:
-            site.start("directory")
-            assert "etcd.allow_anonymous is on" in cli(*site.config, "status").out
+    cli("keys", "cluster", "keys")
+    keys = "--key=keys/directory.key"
+    # A connection to this address stays on loopback, but the address is not a loopback one.
+    remote = etcd.urls[0].replace("127.0.0.1", "0.0.0.0")
+    before = etcd.client("/pinfold").read_prefix_snapshot(b"").revision
+
+    assert find_verdicts(etcd.urls[0], keys) == ["warn"]
+    assert find_verdicts(remote, keys) == ["fail"]
+    assert find_verdicts(remote, keys, "--set=etcd.allow_anonymous=true") == ["warn"]
+    assert etcd.client("/pinfold").read_prefix_snapshot(b"").revision == before
+    login = [f"--set=etcd.{name}={value}" for name, value in etcd.enable_login(tmp_path).items()]
+    assert find_verdicts(remote, keys, *login) == []
+
+
+def test_status_shows_that_an_anonymous_etcd_is_allowed(cli, etcd, tmp_path):
+    remote = etcd.urls[0].replace("127.0.0.1", "0.0.0.0")
+    flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={remote}"
+    cli("site", "site", *flags, "--set=etcd.allow_anonymous=true")
+    with Site(tmp_path / "site") as site:
+        site.start("directory")
+        assert "etcd.allow_anonymous is on" in cli(*site.config, "status").out

@@ -196,10 +196,11 @@ def test_key_commands_keep_file_owner_mode_comments_and_symlink(tmp_path, capfd)
     link.symlink_to(file)
     os.chown(file, owner, -1)
     file.chmod(0o640)
-    cli("remove", "admin", "--list", str(link))
+    cli("remove", "admin", "--list", str(link), code=1)  # no directory confirms it
     cli("add", first, "--role", "client:b", "--list", str(link))
     third = cli("new", str(tmp_path), "--role", "node:n1", "--json").data["key"]
-    assert file.read_text() == f"# engines\n{first}  client:b  # was client:a\n\n{third} node:n1\n"
+    kept = f"# engines\n{first}  client:b  # was client:a\n\n"
+    assert file.read_text() == f"{kept}# revoked {second} admin\n{third} node:n1\n"
     assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (owner, 0o640)
 
 

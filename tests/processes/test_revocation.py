@@ -16,7 +16,7 @@ from pinfold.processes.probe import find_free_port
 from pinfold.settings import key_history
 from pinfold.settings.cells import parse_cell_endpoints
 from pinfold.settings.keys import make_key, read_key, write_atomically
-from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.etcd_server import EtcdServer
 from tests.support.processes import FAST, make_cli_runner, suspend
 from tests.support.site import Site, stop
 from tests.support.waiting import wait_until
@@ -305,68 +305,71 @@ def test_node_with_an_older_allowlist_keeps_a_revocation_open(make_hosts, cli, f
     wait_until(lambda: "node n1 has not received the allowlist" in fail(OPERATOR, *REMOVE))
 
 
-class TestWithEtcd:
-    pytestmark = NEEDS_ETCD
+@pytest.fixture
+def etcd(tmp_path_factory):
+    if not shutil.which("etcd"):
+        pytest.skip("needs etcd: apt install etcd-server")
+    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
+        yield server
 
-    @pytest.fixture
-    def etcd(self, tmp_path_factory):
-        with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-            yield server
 
-    def test_revoked_key_outlasts_older_files_and_a_failover(self, make_hosts, cli, fail, etcd):
-        operator, host = make_hosts(f"--etcd={etcd.urls[0]}", directories=2)
-        first, second = parse_cell_endpoints(["@host/cells"])["main"]
-        leader = operator.start("directory", f"--advertise={first}")
-        cli(OPERATOR, *REMOVE)
-        assert not is_admitted(endpoint=first)
-        write_atomically(Path("operator/allowed"), Path("older").read_text())
-        host.start("directory", f"--advertise={second}")
+def test_revoked_key_outlasts_older_files_and_a_failover(make_hosts, cli, fail, etcd):
+    operator, host = make_hosts(f"--etcd={etcd.urls[0]}", directories=2)
+    first, second = parse_cell_endpoints(["@host/cells"])["main"]
+    leader = operator.start("directory", f"--advertise={first}")
+    cli(OPERATOR, *REMOVE)
+    assert not is_admitted(endpoint=first)
+    write_atomically(Path("operator/allowed"), Path("older").read_text())
+    host.start("directory", f"--advertise={second}")
 
-        stop(leader)
-        apply_older_allowlist(second)
+    stop(leader)
+    apply_older_allowlist(second)
 
-        assert not is_admitted(endpoint=second)
+    assert not is_admitted(endpoint=second)
 
-    def test_directory_revokes_again_what_etcd_has_lost(self, make_hosts, cli, etcd):
-        _, host = make_hosts(f"--etcd={etcd.urls[0]}")
-        directory = host.start("directory")
-        client = etcd.client("/pinfold/main/0")
-        older = client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
-        cli(OPERATOR, *REMOVE)
-        stop(directory)
-        # As a snapshot of etcd would leave it.
-        deletion = client.make_delete(b"k/revoked/", b"k/revoked0")
-        client.run_transaction([], [deletion, client.make_put(ALLOWED, older)])
 
-        host.start("directory")
+def test_directory_revokes_again_what_etcd_has_lost(make_hosts, cli, etcd):
+    _, host = make_hosts(f"--etcd={etcd.urls[0]}")
+    directory = host.start("directory")
+    client = etcd.client("/pinfold/main/0")
+    older = client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
+    cli(OPERATOR, *REMOVE)
+    stop(directory)
+    # As a snapshot of etcd would leave it.
+    deletion = client.make_delete(b"k/revoked/", b"k/revoked0")
+    client.run_transaction([], [deletion, client.make_put(ALLOWED, older)])
 
-        assert not is_admitted()
-        assert b"client:chat" not in client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
+    host.start("directory")
 
-    def test_revoked_key_moves_with_the_metadata(self, make_hosts, cli, etcd):
-        _, host = make_hosts()
-        on_etcd = f"--etcd={etcd.urls[0]}"
-        directory = host.start("directory", "--data=../first")
-        cli(*host.config, *REMOVE)
-        stop(directory)
-        copy_allowlist("older")
+    assert not is_admitted()
+    assert b"client:chat" not in client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
 
-        move = *host.config, "move-metadata", "--cell=main", on_etcd
-        cli(*move, "--to=etcd", "--data=first")
-        directory = host.start("directory", "--data=../second", on_etcd)
-        assert not is_admitted()
-        stop(directory)
-        cli(*move, "--to=lmdb", "--data=third")
-        host.start("directory", "--data=../third")
 
-        assert not is_admitted()
+def test_revoked_key_moves_with_the_metadata(make_hosts, cli, etcd):
+    _, host = make_hosts()
+    on_etcd = f"--etcd={etcd.urls[0]}"
+    directory = host.start("directory", "--data=../first")
+    cli(*host.config, *REMOVE)
+    stop(directory)
+    copy_allowlist("older")
 
-    def test_more_keys_than_fit_a_transaction_are_revoked(self, etcd):
-        client = etcd.client()
-        roles = {f"key{number}": "admin" for number in range(300)}
-        SharedAllowlist(client).update(lambda _: roles | {"kept": "admin"})
+    move = *host.config, "move-metadata", "--cell=main", on_etcd
+    cli(*move, "--to=etcd", "--data=first")
+    directory = host.start("directory", "--data=../second", on_etcd)
+    assert not is_admitted()
+    stop(directory)
+    cli(*move, "--to=lmdb", "--data=third")
+    host.start("directory", "--data=../third")
 
-        SharedAllowlist(client).revoke(roles)
+    assert not is_admitted()
 
-        SharedAllowlist(client).update(lambda current: current | roles)
-        assert SharedAllowlist(client).read() == {"kept": "admin"}
+
+def test_more_keys_than_fit_a_transaction_are_revoked(etcd):
+    client = etcd.client()
+    roles = {f"key{number}": "admin" for number in range(300)}
+    SharedAllowlist(client).update(lambda _: roles | {"kept": "admin"})
+
+    SharedAllowlist(client).revoke(roles)
+
+    SharedAllowlist(client).update(lambda current: current | roles)
+    assert SharedAllowlist(client).read() == {"kept": "admin"}
