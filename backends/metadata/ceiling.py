@@ -78,7 +78,7 @@ class CeilingStore(MetadataStore):
         self._on_error = on_error
         self._headroom = headroom
         self._executor = ThreadPoolExecutor(1, "ceiling")
-        self._run_in_background = run_in_background or self._executor.submit
+        self._run_in_background = run_in_background or self._run_in_thread
         self._last_term = 0
         self._meta = Meta("", 0, 1, 0, 0, 0)
         """The most recently committed meta record."""
@@ -194,6 +194,14 @@ class CeilingStore(MetadataStore):
             self._pending_writes.clear()
         self._executor.shutdown()
         self._inner.close()
+
+    def _run_in_thread(self, write: Callable[[], Outcome]) -> Future[Outcome]:
+        try:
+            return self._executor.submit(write)
+        except RuntimeError:  # the interpreter exits, while a `LocalCache` finishes its purge
+            outcome = Future[Outcome]()
+            outcome.set_result(write())
+            return outcome
 
     def _start_persisting_revision_ceiling(self) -> _CeilingWrite:
         """Start writing the next ceiling unless a write is in flight, and return the write."""

@@ -178,9 +178,9 @@ class LocalCache(Connection):
     def close(self, *, timeout_ms: int | None = None) -> None:
         """Flush memory to the disk tier, if there is one, finish the purges, and shut down.
 
-        It waits for as long as that work advances, unless `timeout_ms` or an interrupt ends the
-        wait. Raises WorldError if a purge is then unfinished. If other objects share this cache, it
-        continues for them, with all its holds.
+        It waits for as long as that work advances, unless an interrupt ends the wait, or
+        `timeout_ms` and 5 s more have passed. Raises WorldError if a purge is then unfinished. If
+        other objects share this cache, it continues for them, with all its holds.
         """
         if isinstance(self._loop, ClosedLoop):
             return

@@ -208,3 +208,25 @@ def test_one_interrupt_ends_close_and_the_exit(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.returncode == -signal.SIGINT
     assert "the flush is unfinished" in done.stderr
+
+
+PURGE_AND_EXIT = """
+import sys, pinfold
+
+cache = pinfold.LocalCache(dram="1MiB", ssd="8MiB", path=sys.argv[1])
+key = pinfold.Key("chat", "m", "r", pinfold.Layout(), "p", 1)
+cache.put_cache(key, [b"a tenant's secret"], tier=pinfold.Tier.SSD)
+cache.purge("chat")
+"""
+
+
+@pytest.mark.processes
+def test_exit_finishes_a_purge(tmp_path):
+    """By then, the interpreter's thread pools take no more work."""
+    command = [sys.executable, "-c", PURGE_AND_EXIT, tmp_path]
+
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+
+    assert done.stderr == ""
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert not any(b"a tenant's secret" in path.read_bytes() for path in files)
