@@ -14,8 +14,8 @@ from pinfold.transport.local_sockets import read_peer_user
 from pinfold.transport.tcp_owners import OwnerTable, open_owner_table
 
 REMEDY: Final = (
-    "use access keys (`pinfold up --keys` or `pinfold site`), or start the servers with "
-    "--set keys.allow_unauthenticated=true"
+    "use access keys (`pinfold up --keys` or `pinfold site`), or open the servers to anyone "
+    "with --set keys.allow_unauthenticated=true"
 )
 _ROOT: Final = 0
 _USER_IDS: Final = 2**32 - 1
@@ -67,8 +67,8 @@ class OwnUserRule:
             raise ConnectionResetError
         peer = "an unknown user" if user is None else f"user {user}"
         raise UnknownKey(
-            f"this server has no access keys, so it serves only user {os.geteuid()} and root on "
-            f"its host, and not {peer}: {REMEDY}"
+            f"this server has no access keys, so it serves only root and its own user on its "
+            f"host, and not {peer}: {REMEDY}"
         )
 
     def close(self) -> None:

@@ -22,6 +22,7 @@ from pinfold.cli.common import (
     setting_option,
 )
 from pinfold.core.limits import TenantLimits
+from pinfold.loops.open_access import WARNINGS, WITHOUT_KEYS
 from pinfold.processes.serving import ProcessHost, run_server
 from pinfold.processes.site import derive_directory_settings, derive_node_settings
 from pinfold.processes.site_limits import fetch_cell_limits, merge_limits, read_site_limits
@@ -243,6 +244,8 @@ def run_up_command(
         # The servers of a local cluster do not inherit `keys.file`.
         without_key = evolve(config.settings, keys=evolve(config.settings.keys, file=""))
         check_listen_address(without_key, options.endpoint)
+        if config.settings.keys.allow_unauthenticated:  # the servers log to files
+            log.warning(WARNINGS[WITHOUT_KEYS])
     if data and (data / ("c1/directory" if cells else "directory")).exists():
         options = evolve(options, start_ms=REOPEN_MS)
     if is_reachable_from_other_hosts(options.endpoint):

@@ -104,7 +104,7 @@ def test_network_address_needs_keys(cli, tmp_path, command):
 
 
 @pytest.mark.parametrize("layout", [(), ("--cells=1",)])
-def test_up_keeps_the_keys_of_its_folder(cli, tmp_path, layout):
+def test_up_keeps_the_keys_of_its_folder(cli, tmp_path, capfd, layout):
     start = "up", "--nodes=1", *SIZES, "--data=data", *layout
     admin = tmp_path / "data/keys/admin.key"
     with serve(*start, "--keys") as up:
@@ -117,6 +117,7 @@ def test_up_keeps_the_keys_of_its_folder(cli, tmp_path, layout):
 
     with serve(*start, OPEN) as up:
         assert read_secret(up["endpoint"]) == b"secret"
+    assert capfd.readouterr().err.count("keys.allow_unauthenticated is on") == 1
 
 
 @pytest.fixture

@@ -184,6 +184,9 @@ def test_last_admin_key_can_be_revoked(make_hosts, cli):
     cli(OPERATOR, "keys", "remove", "admin")
 
     assert not is_admitted("operator/admin.key")
+    report = cli(OPERATOR, "doctor", "--timeout=1s", code=1).out
+    assert "rejected the access key" in report
+    assert "raise --timeout" not in report
 
 
 def test_read_only_allowlist_names_the_secret(make_hosts, cli, fail, monkeypatch):

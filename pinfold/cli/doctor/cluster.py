@@ -19,6 +19,7 @@ from pinfold.settings import Settings
 from pinfold.settings.cells import does_endpoint_list_name_cells, parse_cell_endpoints
 from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import Config
+from pinfold.transport.base import UnknownKey
 from pinfold.transport.keys import DIRECTORY, strip_public_key
 
 LAG_PREFIX: Final = "etcd.lag_ms."
@@ -65,6 +66,7 @@ class UnansweredQuery:
     message: str
     connect_failure: str = ""
     has_reached_standby: bool = False
+    is_refused: bool = False
 
 
 CellOutcome = ReportedCell | AcceptedNodeKey | DialedPorts | UnansweredQuery
@@ -131,6 +133,9 @@ def _probe_directory(endpoints: tuple[str, ...], key_file: str, timeout_ms: int)
     except WorldError as error:
         if isinstance(error, probe.NoAnswer) and error.cause.startswith("the standby"):
             return UnansweredQuery(str(error), has_reached_standby=True)
+        if isinstance(error, probe.NoAnswer) and error.cause.startswith(UnknownKey.__name__):
+            cause = error.cause.removeprefix(f"{UnknownKey.__name__}: ")
+            return UnansweredQuery(f"{endpoints[0]}: {cause}", is_refused=True)
         return UnansweredQuery(str(error), probe.describe_connect_failure(endpoints[0]))
     lines = [line for line in report.nodes if not line.store]
     # One after the other, the timeouts of many unreachable nodes would add up to minutes.
@@ -235,6 +240,8 @@ def _judge_dialed_ports(ports: DialedPorts) -> list[Finding]:
 def _judge_unanswered_query(query: UnansweredQuery, config: Config) -> Finding:
     # Without configured endpoints, the user may not have started a cluster yet.
     verdict = WARN if config.origins["client.endpoints"] == "default" else FAIL
+    if query.is_refused:
+        return Finding("directory", FAIL, query.message)
     if query.has_reached_standby:
         return Finding("directory", verdict, query.message)
     advice = "the port is open: raise --timeout, or check that it is a directory with this #KEY"
