@@ -70,14 +70,18 @@ def check_moves_keep_their_limits(step: NodeStep) -> None:
     for key in state.moves:
         is_running = key in state.copies and len(state.copies[key].places) > 1
         require(is_running, "TIER-1", "the finished move of {} counts toward the limits", key)
-    sizes = [
-        move.slots * SLOT_BYTES
-        for move in state.moves.values()
+    sizes = {
+        key: move.slots * SLOT_BYTES
+        for key, move in state.moves.items()
         if move.purpose is MovePurpose.TIERING
-    ]
+    }
     require(len(sizes) <= step.config.local_moves_max, "TIER-1", "too many moves run")
-    # The last move may cross the limit.
-    require(sum(sizes[:-1]) < step.config.local_moves_bytes, "TIER-1", "too many bytes move")
+    # The last move may cross the limit. A write-behind that became a demotion is listed earlier
+    # than it began to count, so the last may be any of those that this step has added.
+    added = [size for key, size in sizes.items() if step.before.moves.get(key) != state.moves[key]]
+    if added:
+        earlier_bytes = sum(sizes.values()) - max(added)
+        require(earlier_bytes < step.config.local_moves_bytes, "TIER-1", "too many bytes move")
 
 
 @on_active_node()
