@@ -86,7 +86,7 @@ class World(Cluster):
         super().__init__(shape, trace)
         self.recorder = Recorder()
         self.rng = Rng(shape.seed)
-        allowlist: Any = SimpleNamespace(role_of=self._get_role, version="")
+        allowlist: Any = SimpleNamespace(role_of=self._get_role, roles={}, version="")
         self.roles = Roles(allowlist) if shape.tenant else None
         self.log = ServerLog("simulator", LEVELS["warning"])
         self.log.excuses.has_confined_client = bool(shape.tenant)
