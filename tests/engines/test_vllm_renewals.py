@@ -41,6 +41,8 @@ class Clocked:
         monkeypatch.setattr("pinfold.engines.chunks.LOOKUP_MS", 60_000)
         # Whether a step's brief wait sees a lookup's end would depend on the host.
         monkeypatch.setattr("pinfold.engines.queueing.QUICK_LOOKUP_S", 0)
+        # So would the step in which a load ends.
+        monkeypatch.setattr("tests.engines.modelless.TRANSFER_WAIT_S", 60)
         run = Lookup.run
         submit = Lookup.submit
 
