@@ -76,11 +76,11 @@ def check_moves_keep_their_limits(step: NodeStep) -> None:
         if move.purpose is MovePurpose.TIERING
     }
     require(len(sizes) <= step.config.local_moves_max, "TIER-1", "too many moves run")
-    # The last move may cross the limit. A write-behind that became a demotion is listed earlier
-    # than it began to count, so the last may be any of those that this step has added.
+    # The last move may cross the limit. It is the last in the table, or one that this step has
+    # changed: a write-behind keeps its place when it becomes a demotion.
     added = [size for key, size in sizes.items() if step.before.moves.get(key) != state.moves[key]]
     if added:
-        earlier_bytes = sum(sizes.values()) - max(added)
+        earlier_bytes = sum(sizes.values()) - max(*added, next(reversed(sizes.values())))
         require(earlier_bytes < step.config.local_moves_bytes, "TIER-1", "too many bytes move")
 
 
