@@ -7,6 +7,7 @@
 - `history`: recording and linearizability checking of client histories
 - `mutants`: deliberate bugs that the checks must detect
 - `course`: the bugs that the course (`docs/learn/`) introduces, and its toy state machine
+- `playground`: the Python side of the browser playground (`docs/learn/play/`)
 - `coverage`: the transitions, preconditions, refusals and events that a run exercised
 - `statements`: the statements that a run executed
 - `workers`: a process pool whose workers exit with their parent

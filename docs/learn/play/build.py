@@ -46,7 +46,6 @@ def main() -> None:
                     Path(folder, name) for name in names if name.endswith((".py", ".toml"))
                 ]:
                     archive.write(path, path.relative_to(root.parent).as_posix())
-        archive.write(HERE / "play.py", "play.py")
         archive.write(six.__file__, "six.py")  # `transitions` imports it
     lesson = LESSONS[8]
     source = (package_folder() / lesson.file).read_text(encoding="utf-8")

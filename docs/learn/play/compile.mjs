@@ -11,11 +11,13 @@ python.unpackArchive(readBytes(sources).buffer, "zip");
 const compileArchive = python.runPython(`
 import io, lzma, sys, tarfile, zipfile
 from importlib._bootstrap_external import _code_to_hash_pyc
-import pkgutil, play, transitions
-for world, faults in play.WORLDS.items():
-    for fault in faults:
-        play.describe_state_after(world, fault, 0)
-play.find_counterexample("held_group", "evicts_ignore_pins")
+import pkgutil, transitions
+from pinfold.verify.playground import page
+page.list_worlds()
+for world, bugs in page.BUGS_BY_WORLD.items():
+    for bug in bugs:
+        page.describe_position(world, bug, [0], 1)
+page.find_counterexample("held_group", "evicts_ignore_pins", [], lambda count: True)
 used = tuple(str(getattr(module, "__file__", "")) for module in list(sys.modules.values()))
 
 def compile_archive(data, drop, optimize):

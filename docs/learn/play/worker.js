@@ -1,21 +1,57 @@
-// Runs Python in a web worker, so that the page never blocks. A request names a function of play.py, which returns JSON.
-import { loadPyodide } from "./files/pyodide.mjs";
+// Runs Python in a web worker, so that the page never blocks. `python.js` is the other side.
+const fail = (error) => postMessage({ failure: error.message });
 
-const ready = (async () => {
-  const [python, code] = await Promise.all([
-    loadPyodide({ indexURL: new URL("files/", import.meta.url).href }),
-    fetch(new URL("files/pinfold.tar.xz", import.meta.url)).then((response) => response.arrayBuffer()),
-  ]);
-  python.unpackArchive(code, "xztar");
-  return python.pyimport("play");
-})();
-
-onmessage = async ({ data: { number, name, world, fault, steps, source } }) => {
+// Pyodide waits forever if its WebAssembly cannot be downloaded, so every download is watched here.
+const fetchUnwatched = fetch;
+async function fetchWatched(url, options) {
   try {
-    const play = await ready;
-    const text = name === "list_worlds" ? play.list_worlds() : name === "check_source" ? play.check_source(source) : play[name](world, fault, ...steps);
-    postMessage({ number, answer: JSON.parse(text) });
+    const response = await fetchUnwatched(url, options);
+    if (!response.ok) throw new Error(`status ${response.status}`);
+    return new Response(await response.arrayBuffer(), response);
   } catch (error) {
-    postMessage({ number, error: String(error).trim().split("\n").pop() });
+    fail(new Error(`${String(url).split("/").pop()} was not downloaded (${error.message})`));
+    throw error;
+  }
+}
+
+async function loadPython() {
+  self.fetch = fetchWatched;
+  const { loadPyodide } = await import("./files/pyodide.mjs");
+  const [python, archive] = await Promise.all([
+    loadPyodide({ indexURL: new URL("files/", import.meta.url).href }),
+    fetch("files/pinfold.tar.xz").then((response) => response.arrayBuffer()),
+  ]);
+  self.fetch = fetchUnwatched;
+  python.unpackArchive(archive, "xztar");
+  return python;
+}
+const loaded = loadPython();
+loaded.then(() => postMessage({ ready: true }), fail);
+
+// A busy worker receives no messages, and shared memory needs headers that a static site lacks.
+// So a call has a blob URL, which the page revokes to cancel it.
+function isWanted(ticket) {
+  const request = new XMLHttpRequest();
+  request.open("GET", ticket, false);
+  try {
+    request.send();
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+onmessage = async ({ data: { number, module, name, args, ticket } }) => {
+  const python = await loaded;
+  const report = (progress) => {
+    postMessage({ number, progress });
+    return isWanted(ticket);
+  };
+  try {
+    const call = python.pyimport(`pinfold.verify.playground.${module}`)[name];
+    const text = call(...args.map((each) => python.toPy(each)), ...(ticket ? [report] : []));
+    postMessage({ number, result: JSON.parse(text) });
+  } catch (error) {
+    postMessage({ number, error: { name: error.type ?? error.name, message: error.message } });
   }
 };
