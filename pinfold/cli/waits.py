@@ -11,10 +11,10 @@ from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import (
     CliContext,
 )
-from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
+from pinfold.loops.client.future import CallFailed
 from pinfold.system.clock import monotonic_ms
 
 NO_RESPONSE = ("DeadlineReached", "Unreachable", "BreakerOpen")
