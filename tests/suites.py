@@ -51,6 +51,7 @@ PRODUCT_EXCEPTIONS = (
     "tests/processes/test_node_process.py",
     "tests/processes/test_node_senders.py",
     "tests/processes/test_smoke.py",
+    "tests/verify/test_machine_liveness.py",
 )
 """Files in the folders above that stay in the product suite."""
 

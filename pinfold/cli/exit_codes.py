@@ -21,7 +21,7 @@ MEANINGS: Final = {
     6: "Not found, or already exists.",
     11: "`pinfold check`: deadlock.",
     12: "`pinfold check`, `simulate`, `history check`: an invariant is violated.",
-    13: "`pinfold check`, `simulate`: quiescence is unreachable (liveness).",
+    13: "`pinfold check`, `simulate`: quiescence is unreachable, or liveness is violated.",
 }
 
 MODULES: Final = (

@@ -16,11 +16,12 @@ import click
 from attrs import asdict
 
 from pinfold.cli.common import CliContext, pass_cli
-from pinfold.verify import machine_search, machines, simulator
+from pinfold.verify import machine_options, machines, simulator
 from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
 from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.checker.world_file import list_fast_worlds, load_world, world_names
+from pinfold.verify.machine_results import MachineExample, MachineResult
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import BadRun, SimulationResult
 from pinfold.verify.simulator.config import CALL_STEPS
@@ -169,20 +170,25 @@ def run_check_command(
     counterexample is printed.
 
     MODULE:NAME checks your own machine instead. MODULE is a module or a .py file that defines
-    `invariants`. NAME is a `transitions.Machine`, or the initial state for its `successors`.
+    `invariants`, `check_options` or both. NAME is a `transitions.Machine`, or the initial state
+    for its `successors`, or `successors` itself if the options have `initial_states`.
     A WORLD.toml file is code too: its expressions are evaluated. A script line that never takes
     effect gets a warning, or exit code 1 in one of pinfold's own worlds.
 
-    Exit codes: 0 passed, 1 a mutant survived or coverage is too low, 3 incomplete (limit reached),
-    11 deadlock, 12 invariant violated, 13 quiescence or goal unreachable.
+    Exit codes: 0 passed, 1 a mutant survived, coverage is too low or `sometimes` never holds,
+    3 incomplete (limit reached), 11 deadlock, 12 invariant violated, 13 quiescence or goal
+    unreachable, or `eventually` violated.
     """
     if target and ":" in target and not target.lower().endswith(".toml"):
         if any((worlds, every, deep, mutant, mutants, scenario, itf, coverage is not None)):
             raise click.UsageError("MODULE:NAME can only be combined with --max-states")
-        result = machines.check_module(target, max_states or machine_search.STATES_MAX)
+        result = machines.check_module(target, max_states or machine_options.STATES_MAX)
         cli.print_result(
-            asdict(result, recurse=False)
-            | {"trace": [*map(repr, result.trace)], "diagram": result.diagram},
+            _describe_with_trace(result)
+            | {
+                "examples": [*map(_describe_with_trace, result.examples)],
+                "diagram": result.diagram,
+            },
             lambda: f"{result}\n\n{result.diagram}".rstrip().splitlines(),
         )
         return int(CheckOutcome[result.outcome])
@@ -240,6 +246,10 @@ def run_check_command(
     lines = checker.format_summary(results)
     code = measured.print_result(cli, report, lines, with_scoring=False)
     return checker.worst_exit_code(results) or code
+
+
+def _describe_with_trace(found: MachineResult | MachineExample) -> dict[str, Any]:
+    return asdict(found, recurse=False) | {"trace": [*map(repr, found.trace)]}
 
 
 def _select_worlds(*, fast: bool, deep: bool) -> list[str]:

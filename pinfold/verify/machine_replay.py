@@ -1,4 +1,4 @@
-"""Replays the paths of a finished search from the initial state, to confirm its verdict."""
+"""Replays the paths of a finished search from their initial states, to confirm its verdict."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.machine_heap import Heap, is_library
+from pinfold.verify.machine_liveness import Step
 from pinfold.verify.machine_search import NONDETERMINISTIC, MachineSearch, SearchStopped
 from pinfold.verify.machine_states import BadMachine
 
@@ -42,7 +43,7 @@ def confirm_verdict(search: MachineSearch, stop: SearchStopped | None) -> None:
     sample = {*expanded[:: -(len(expanded) // SAMPLED_PATHS + 1)]}
     sample.update([*search.fired.values()][: None if problem.models else SAMPLED_PATHS])
     for number in sorted(each for each in sample if each in expanded):
-        state = _replay_path(search, number)
+        state = replay_path(search, *search.find_path(number))
         with _refuse_outside_inputs():
             failure = _find_failure(search, number, state)
         if failure and not stop:
@@ -57,19 +58,19 @@ def confirm_verdict(search: MachineSearch, stop: SearchStopped | None) -> None:
     ):
         raise BadMachine(NONDETERMINISTIC)
     if stop and stop.outcome is not CheckOutcome.INCOMPLETE:
-        failure = _find_failure(search, stop.number, _replay_path(search, stop.number))
+        state = replay_path(search, *search.find_path(stop.number))
+        failure = _find_failure(search, stop.number, state)
         if bool(failure) != (stop.outcome is CheckOutcome.SAFETY):
             raise BadMachine(NONDETERMINISTIC)
 
 
-def _replay_path(search: MachineSearch, number: int) -> Any:
-    """Take the steps to a state one after another, without any saved state but the first."""
+def replay_path(search: MachineSearch, start: int, path: list[Step]) -> Any:
+    """Take steps one after another, without any saved state but the first. Return the last."""
     models = search.problem.models
-    state = search.problem.initial
+    state = search.states[start]
     if models:
         models.restore(state)
-    for target in search.find_path(number)[1:]:
-        label = search.arrivals[target][1]
+    for label, target in path:
         try:
             steps = [(label, models.fire(label))] if models else search.problem.successors(state)
             state = next(
@@ -85,12 +86,12 @@ def _replay_path(search: MachineSearch, number: int) -> Any:
 def _find_failure(search: MachineSearch, number: int, state: Any) -> SearchStopped | None:
     """Check and expand a replayed state, and return its violation, if any."""
     try:
-        search.check(number, state)
-        targets = search.expand(number, state)
+        has_known_truths = search.has_known_truths(number, state)
+        has_known_steps = search.has_known_steps(number, state)
         search.is_goal(number, state)
     except SearchStopped as failure:
         return failure
-    if number < len(search.targets) and set(targets) != set(search.targets[number]):
+    if not (has_known_truths and has_known_steps):
         raise BadMachine(NONDETERMINISTIC)
     return None
 

@@ -17,10 +17,11 @@ from attrs import define
 
 from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.machine_heap import Heap
+from pinfold.verify.machine_liveness import Step
+from pinfold.verify.machine_options import Condition, MachineOptions
 from pinfold.verify.machine_states import MARSHAL_VERSION, BadMachine, Freezer
 from pinfold.verify.machine_triggers import Models
 
-STATES_MAX: Final = 100_000
 DEPTH_MAX: Final = 2_000
 """The length of the longest path. It bounds the memory of states that grow with each step."""
 REPEATED_STATES: Final = 100
@@ -36,15 +37,14 @@ NONDETERMINISTIC: Final = (
 class MachineProblem:
     """The arguments of `check_machine`. With `models`, the states are its snapshots."""
 
-    initial: Any
+    initial_states: list[Any]
     successors: Callable[[Any], Any]
-    invariants: list[Any]
-    goal: Any
-    deadlocks: bool
-    states_max: int
+    options: MachineOptions
     models: Models | None
     outside: Heap
     """The data that the functions of a machine without `models` can reach."""
+    on_progress: Callable[[int], object] | None
+    """Receives the number of states found so far, before each state is expanded."""
 
 
 @define(auto_exc=True)
@@ -66,13 +66,21 @@ class MachineSearch:
 
     def __init__(self, problem: MachineProblem, is_exact: bool) -> None:
         self.problem = problem
+        self._options = problem.options
         self._is_exact = is_exact
         self.states: list[Any] = []
+        """The states in the order of their distance from an initial state."""
+        self.initial_count = 0
         self.arrivals: list[tuple[int, str]] = []
         """The parent of each state, and the step from there."""
         self.fired: dict[str, int] = {}
         """For each label, a state in which that step is enabled."""
         self.targets: list[list[int]] = []
+        self.labels: list[list[str]] = []
+        """The label of each step in `targets`. Only `eventually` needs and fills these lists."""
+        self._conditions = problem.options.list_conditions()
+        self._truths: list[tuple[bool, ...]] = []
+        """For each state, the value of each condition."""
         self._freezer = Freezer(problem.outside.tracked)
         self._freeze: Callable[[Any], tuple[Any, Any]] = (
             (lambda state: state[:2]) if problem.models else self._freezer.freeze
@@ -85,45 +93,90 @@ class MachineSearch:
         self._mutable: dict[int, bytes] = {}
         self._layouts: dict[int, set[Any]] = {}
         self._variants: list[tuple[int, Any]] = []
-        self._steps_max = max(problem.states_max, STATES_MAX)
+        self._steps_max = problem.options.steps_max
+        self._keeps_labels = bool(problem.options.eventually)
 
     def run(self) -> SearchStopped | None:
         """Return the verdict, or None if it is FINE. Raises `LayoutMatters`."""
         try:
             self._visit_states()
             self._compare_variants()
-            if self.problem.goal:
+            if self._options.goal:
                 self._check_goal()
         except SearchStopped as stop:
             return stop
         return None
 
     def _visit_states(self) -> None:
-        problem = self.problem
+        options = self._options
+        on_progress = self.problem.on_progress
         states = self.states
-        self._add_state(problem.initial, b"", 0, "start")
-        self.check(0, problem.initial)
+        self._add_initial_states()
         depth = 0
-        level_end = 1
+        level_end = len(states)
         for number, state in enumerate(states):
             known = len(states)
+            if on_progress:
+                on_progress(known)
             if number == level_end:
                 depth += 1
                 level_end = known
-            if depth >= DEPTH_MAX or known > problem.states_max:
-                limit = f"depth {depth}" if depth >= DEPTH_MAX else f"{problem.states_max} states"
+            if depth >= DEPTH_MAX or known > options.states_max:
+                limit = f"depth {depth}" if depth >= DEPTH_MAX else f"{options.states_max} states"
                 raise SearchStopped(CheckOutcome.INCOMPLETE, f"stopped at {limit}", known - 1)
-            targets = self.expand(number, state)
+            labels = None
+            if self._keeps_labels:
+                labels = list[str]()
+                self.labels.append(labels)
+            targets = self._expand(number, state, labels)
             self.targets.append(targets)
-            if number < REPEATED_STATES and set(self.expand(number, state)) != set(targets):
+            if number < REPEATED_STATES and not self.has_known_steps(number, state):
                 raise BadMachine(NONDETERMINISTIC)
             for new in range(known, len(states)):
-                self.check(new, states[new])
-            if not targets and problem.deadlocks and not self.is_goal(number, state):
+                self._truths.append(self._check(new, states[new]))
+            if not targets and options.deadlocks and not self._is_normal_end(number, state):
                 raise SearchStopped(CheckOutcome.DEADLOCK, "no step is enabled", number)
 
-    def expand(self, number: int, state: Any) -> list[int]:
-        """Return the numbers of a state's successors, and add those that are new."""
+    def _add_initial_states(self) -> None:
+        for state in self.problem.initial_states:
+            self._add_state(state, b"", 0, "start")
+        self.initial_count = len(self.states)
+        for number, state in enumerate(self.states):
+            self._truths.append(self._check(number, state))
+        if len(self.problem.initial_states) > self._steps_max:
+            what = f"stopped at {self._steps_max} initial states"
+            raise SearchStopped(CheckOutcome.INCOMPLETE, what, len(self.states) - 1)
+
+    def _is_normal_end(self, number: int, state: Any) -> bool:
+        models = self.problem.models
+        return self.is_goal(number, state) or bool(models and models.is_final(state))
+
+    def has_known_steps(self, number: int, state: Any) -> bool:
+        """Expand a state again, and return whether it has the steps that are recorded, if any."""
+        labels = list[str]()
+        targets = self._expand(number, state, labels)
+        if number >= len(self.targets):
+            return True
+        if not self._keeps_labels:
+            return set(targets) == set(self.targets[number])
+        known = zip(self.labels[number], self.targets[number], strict=True)
+        return set(zip(labels, targets, strict=True)) == set(known)
+
+    def has_known_truths(self, number: int, state: Any) -> bool:
+        """Check a state again, and return whether its conditions are as recorded, if they are."""
+        truths = self._check(number, state)
+        return number >= len(self._truths) or truths == self._truths[number]
+
+    def list_truths(self, condition: Condition) -> list[bool]:
+        """Return whether a condition holds, for each state."""
+        index = self._conditions.index(condition)
+        return [truths[index] for truths in self._truths]
+
+    def _expand(self, number: int, state: Any, labels: list[str] | None) -> list[int]:
+        """Return the numbers of a state's successors, and add those that are new.
+
+        Appends the label of each step to `labels`, unless that is None.
+        """
         targets: list[int] = []
         find = self._marshaled.get
         fired = self.fired
@@ -146,6 +199,8 @@ class MachineSearch:
                     fired[label] = number
                     target = self._add_state(after, data, number, label)
                 targets.append(target)
+                if labels is not None:
+                    labels.append(label)
         except (BadMachine, MemoryError):
             raise
         except Exception as error:
@@ -186,31 +241,37 @@ class MachineSearch:
         if not is_same and self._freeze(state) != self._frozen[number]:
             raise BadMachine(f"{name} changed a state in place: change a deep copy instead")
 
-    def check(self, number: int, state: Any) -> None:
-        for invariant in self.problem.invariants:
+    def _check(self, number: int, state: Any) -> tuple[bool, ...]:
+        """Check a state's invariants, and return the value of each condition."""
+        for invariant in self._options.invariants:
             if not self._evaluate(invariant, number, state):
                 what = f"{_get_name(invariant)}: returned False"
                 raise SearchStopped(CheckOutcome.SAFETY, what, number)
+        if not self._conditions:
+            return ()
+        return tuple(
+            self._evaluate(function, number, state, name) for name, function in self._conditions
+        )
 
     def is_goal(self, number: int, state: Any) -> bool:
-        return bool(self.problem.goal) and self._evaluate(self.problem.goal, number, state)
+        return bool(self._options.goal) and self._evaluate(self._options.goal, number, state)
 
-    def _evaluate(self, predicate: Any, number: int, state: Any) -> bool:
+    def _evaluate(self, predicate: Any, number: int, state: Any, condition: str = "") -> bool:
+        """Call a predicate. Unless it is the named `condition`, it may assert and return None."""
         models = self.problem.models
         try:
             verdict = models.ask(predicate, state) if models else predicate(state)
         except (BadMachine, MemoryError):
             raise
         except Exception as error:
-            raise _report_exception(_get_name(predicate), error, number) from error
+            raise _report_exception(condition or _get_name(predicate), error, number) from error
         if number in self._mutable:
-            self._refuse_change(_get_name(predicate), number)
-        if verdict is True or (verdict is None and _has_assertion(predicate)):
+            self._refuse_change(condition or _get_name(predicate), number)
+        if verdict is True or (verdict is None and not condition and _has_assertion(predicate)):
             return True
         if verdict not in (True, False):
-            raise BadMachine(
-                f"{_get_name(predicate)} must return True or False, not {verdict!r:.80}"
-            )
+            name = condition or _get_name(predicate)
+            raise BadMachine(f"{name} must return True or False, not {verdict!r:.80}")
         return bool(verdict)
 
     def _compare_variants(self) -> None:
@@ -218,9 +279,11 @@ class MachineSearch:
         for number, state in self._variants:
             is_goal = self.is_goal(number, self.states[number])
             try:
-                self.check(number, state)
-                targets = set(self.expand(number, state))
-                if targets != set(self.targets[number]) or self.is_goal(number, state) != is_goal:
+                if not (
+                    self.has_known_truths(number, state)
+                    and self.has_known_steps(number, state)
+                    and self.is_goal(number, state) == is_goal
+                ):
                     raise LayoutMatters
             except SearchStopped:
                 raise LayoutMatters from None
@@ -238,7 +301,7 @@ class MachineSearch:
                     reaches[source] = True
                     pending.append(source)
         if not all(reaches):
-            what = f"{_get_name(self.problem.goal)}: unreachable from this state"
+            what = f"{_get_name(self._options.goal)}: unreachable from this state"
             raise SearchStopped(CheckOutcome.LIVENESS, what, reaches.index(False))
 
     def find_number(self, state: Any) -> int | None:
@@ -246,12 +309,14 @@ class MachineSearch:
         frozen = self._freeze(state)
         return self._numbers.get(frozen if self._is_exact else frozen[0])
 
-    def find_path(self, number: int) -> list[int]:
-        """Return the states on the shortest path from the initial state to `number`, inclusive."""
-        path = [number]
-        while path[-1]:
-            path.append(self.arrivals[path[-1]][0])
-        return path[::-1]
+    def find_path(self, number: int) -> tuple[int, list[Step]]:
+        """Return the initial state and the steps of the shortest path to a state."""
+        steps = []
+        while number >= self.initial_count:
+            parent, label = self.arrivals[number]
+            steps.append(Step(label, number))
+            number = parent
+        return number, steps[::-1]
 
 
 def _get_name(predicate: Any) -> str:

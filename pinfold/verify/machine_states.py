@@ -146,7 +146,7 @@ def describe_change(before: Any, after: Any) -> str:
     changed = [
         f"{name}={value!r}"
         for name, value in new.items()
-        if name not in old or _identify(old[name]) != _identify(value)
+        if name not in old or identify_value(old[name]) != identify_value(value)
     ]
     return ", ".join(changed) or repr(after)
 
@@ -157,7 +157,8 @@ def _list_fields(state: Any) -> dict[Any, Any]:
     return dict(state._asdict() if hasattr(state, "_asdict") else getattr(state, "__dict__", {}))
 
 
-def _identify(value: Any) -> Any:
+def identify_value(value: Any) -> Any:
+    """Return a key that is equal for equal values, even if they are not plain data."""
     try:
         return Freezer().freeze(value)[0]
     except BadMachine:

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy, deepcopy
+from enum import Enum
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -71,6 +72,38 @@ def _list_nested_states(scope: Any) -> Iterator[Any]:
     for state in getattr(scope, "states", {}).values():
         yield state
         yield from _list_nested_states(state)
+
+
+def _is_in_final_state(machine: Any, model: Any) -> bool:
+    if not _is_a(machine, "HierarchicalMachine"):
+        return bool(machine.get_model_state(model).final)
+    value = getattr(model, machine.model_attribute)
+    return _are_final(machine, machine.build_state_tree(value, machine.state_cls.separator))
+
+
+def _are_final(scope: Any, active: dict[str, Any]) -> bool:
+    """Return whether each active nested state is final, or has only final active children."""
+    return all(
+        scope.states[name].final or (children and _are_final(scope.states[name], children))
+        for name, children in active.items()
+    )
+
+
+def _set_state(machine: Any, model: Any, state: Any) -> None:
+    """Put a model into a state without any callback, as `Machine(initial=state)` does."""
+    try:
+        machine.set_state(state, model)
+    except (ValueError, TypeError, AttributeError):
+        raise BadMachine(
+            f"`initial_states` has {state!r:.80}, which is not a state of the machine: list its "
+            "states, or dictionaries of its model's attributes"
+        ) from None
+    if _is_a(machine, "HierarchicalMachine") and not isinstance(state, list):
+        is_name = isinstance(state, str) and not isinstance(state, Enum)
+        path = (
+            state.split(machine.state_cls.separator) if is_name else machine._get_enum_path(state)
+        )
+        machine.set_state(machine._resolve_initial([model], path), model)  # its initial children
 
 
 def _is_blueprint(machine: Any, model: Any, machines: list[Any]) -> bool:
@@ -298,6 +331,48 @@ class Models:
         self.restore(state)
         self._current = None
         return predicate(self._machine.model)
+
+    def is_final(self, state: MachineSnapshot) -> bool:
+        """Return whether every model that has triggers is in a state marked `final`."""
+        self.restore(state)
+        self._current = None
+        return all(_is_in_final_state(machine, model) for machine, model, _ in self.steps.values())
+
+    def build_initial_state(self, base: MachineSnapshot, entry: Any) -> MachineSnapshot:
+        """Return `base`, changed by an entry of `initial_states`.
+
+        The entry is a state for all of the machine's models, or has fields as in `describe`.
+        """
+        self.restore(base)
+        self._current = None
+        if not isinstance(entry, dict):
+            for model in self._machine.models:
+                _set_state(self._machine, model, entry)
+            return self.save()
+        for field, value in entry.items():
+            model, name = self._find_field(field)
+            for machine in self._machines:
+                if name == machine.model_attribute and id(model) in map(id, machine.models):
+                    _set_state(machine, model, value)
+                    break
+            else:
+                try:
+                    setattr(model, name, value)
+                except Exception as error:
+                    raise BadMachine(f"`initial_states` cannot set {field!r}: {error!r}") from error
+        return self.save()
+
+    def _find_field(self, field: Any) -> tuple[Any, str]:
+        """Return the model and the attribute that a field of a trace stands for."""
+        for prefix, model in zip(self._prefixes, self._models, strict=True):
+            name = str(field).removeprefix(prefix)
+            if field == prefix + name and hasattr(model, name):
+                return model, name
+        example = self._prefixes[0] + self._machine.model_attribute
+        raise BadMachine(
+            f"`initial_states` sets {field!r}, which no model has: name an attribute as a trace "
+            f"does, such as {example!r}"
+        )
 
     def describe(self, state: MachineSnapshot) -> dict[str, Any]:
         """Return a copy of the models' attributes in a state."""

@@ -4,85 +4,52 @@ from __future__ import annotations
 
 import gc
 import os
-import re
 import runpy
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
+from enum import Enum
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
 
-from attrs import define, field
-
-from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.input_files import check_input_size
 from pinfold.verify.machine_heap import Heap
-from pinfold.verify.machine_replay import confirm_verdict
-from pinfold.verify.machine_search import STATES_MAX, LayoutMatters, MachineProblem, MachineSearch
-from pinfold.verify.machine_states import BadMachine, describe_change
+from pinfold.verify.machine_options import STATES_MAX, MachineOptions, read_options
+from pinfold.verify.machine_results import MachineResult
+from pinfold.verify.machine_search import LayoutMatters, MachineProblem, MachineSearch
+from pinfold.verify.machine_states import BadMachine
 from pinfold.verify.machine_triggers import Models, find_machines, is_machine
+from pinfold.verify.machine_verdicts import find_verdict
+
+OPTION_NAMES: Final = ("deadlocks", "goal", "sometimes", "eventually", "fair", "initial_states")
+"""The keys of a module's `check_options`."""
+
+Predicate = Callable[[Any], bool]
+ProgressHook = Callable[[int], object]
+"""Receives the number of states found so far, once per state. It may raise to end the search."""
 
 
-@define(frozen=True)
-class MachineResult:
-    """The verdict of `check_machine`. It is true only if `passed`, and prints as a transcript."""
+class _Omitted(Enum):
+    """The default of `initial`, for which None is a valid state."""
 
-    outcome: str
-    """FINE, SAFETY (an invariant failed or the code raised), DEADLOCK, LIVENESS (the goal is
-    unreachable) or INCOMPLETE (a limit was reached)."""
-    what: str
-    states: int
-    steps: list[str]
-    """The labels of the steps of the shortest counterexample."""
-    trace: list[Any]
-    """The counterexample's initial state, and the state after each step that did not raise."""
-    unfired: list[str] = field(factory=list)
-    """The triggers of a `transitions.Machine` that no state enables. Empty unless `passed`."""
+    OMITTED = "omitted"
 
-    @property
-    def passed(self) -> bool:
-        """Whether all reachable states were checked, and none violates an invariant."""
-        return self.outcome == CheckOutcome.FINE.name
-
-    @property
-    def diagram(self) -> str:
-        """The counterexample as a Mermaid state diagram, or "" if there is none."""
-        lines = []
-        source = "[*]"
-        for number, (step, change) in enumerate(self._list_changes()):
-            lines.append(f"    s{number}: {_escape(change)}")
-            lines.append(f"    {source} --> s{number}: {_escape(step)}")
-            source = f"s{number}"
-        return "\n".join(["stateDiagram-v2", *lines]) if lines else ""
-
-    def _list_changes(self) -> Iterator[tuple[str, str]]:
-        changes = [*map(describe_change, [{}, *self.trace], self.trace), "exception"]
-        return zip(["start", *self.steps] if self.trace else [], changes, strict=False)
-
-    def __bool__(self) -> bool:
-        return self.passed
-
-    def __str__(self) -> str:
-        lines = [
-            f"{n:3}  {step}: {change}" for n, (step, change) in enumerate(self._list_changes())
-        ]
-        if self.unfired:
-            lines.append(f"never fired: {', '.join(self.unfired)}")
-        return "\n".join([*lines, f"{self.outcome}: {self.what}"])
-
-
-def _escape(text: str) -> str:
-    return re.sub(r"[^\w ,.=()']", lambda match: f"#{ord(match[0])};", text)
+    def __repr__(self) -> str:
+        return "..."
 
 
 def check_machine(
-    initial: Any,
+    initial: Any = _Omitted.OMITTED,
     successors: Callable[[Any], Iterable[tuple[str, Any]]] | None = None,
     invariants: Iterable[Callable[[Any], bool | None]] = (),
     *,
     max_states: int = STATES_MAX,
     deadlocks: bool = False,
-    goal: Callable[[Any], bool] | None = None,
+    goal: Predicate | None = None,
+    sometimes: Iterable[Predicate] = (),
+    eventually: Iterable[Predicate | tuple[Predicate, Predicate]] = (),
+    fair: Callable[[str], bool] | None = None,
+    initial_states: Iterable[Any] | None = None,
 ) -> MachineResult:
     """Check every reachable state of your own state machine, and find the shortest counterexample.
 
@@ -91,85 +58,101 @@ def check_machine(
     by returning False or by raising. Raises `BadMachine` if the arguments cannot be checked.
 
     With `goal`, a state that satisfies it must be reachable from every state. With `deadlocks`,
-    every state must enable a step or satisfy `goal`.
+    every state must enable a step, satisfy `goal` or be `final`. Each function of `sometimes` must
+    hold in some state.
+
+    Every fair execution must reach each function of `eventually`: from its start or, for a pair
+    `(premise, function)`, from each state that satisfies the premise. `fair(label)` returns whether
+    the steps with that label are weakly fair. By default, all are.
+
+    `initial_states` replaces `initial` with several states. Beside a `transitions.Machine`, it
+    lists states of that machine, or dictionaries of its model's attributes.
     """
-    if is_machine(initial) and successors is not None and not invariants:
-        raise BadMachine("pass a transitions.Machine's invariants by keyword: `invariants=[...]`")
-    if is_machine(initial) == callable(successors):
-        raise BadMachine("pass an initial state and `successors`, or only a transitions.Machine")
-    if callable(deadlocks) or not (goal is None or callable(goal)):
-        raise BadMachine("`deadlocks` must be True or False, and `goal` a function")
-    checks: list[Any] = (
-        list(invariants) if isinstance(invariants, list | tuple | Iterator) else [None]
+    options = read_options(
+        invariants,
+        max_states=max_states,
+        deadlocks=deadlocks,
+        goal=goal,
+        sometimes=sometimes,
+        eventually=eventually,
+        fair=fair,
+        initial_states=initial_states,
     )
-    if not (checks or deadlocks or goal) or not all(map(callable, checks)):
-        raise BadMachine("`invariants` must be a list of one or more functions")
+    return _run_check(initial, successors, options, on_progress=None)
+
+
+def _refuse_bad_combination(initial: Any, successors: Any, options: MachineOptions) -> None:
+    has_initial = initial is not _Omitted.OMITTED
+    if is_machine(initial) and isinstance(successors, Iterable):
+        raise BadMachine("pass a transitions.Machine's invariants by keyword: `invariants=[...]`")
+    if options.initial_states is not None:
+        if any(map(is_machine, options.initial_states)):
+            raise BadMachine(
+                "`initial_states` cannot list machines: pass one machine first, and list its "
+                "states, or dictionaries of its model's attributes"
+            )
+        if has_initial and not is_machine(initial):
+            raise BadMachine(
+                "pass `initial` or `initial_states`, not both, as in "
+                "`check_machine(initial_states=[...], successors=successors, ...)`"
+            )
+        has_initial = True
+    if not has_initial or not (successors is None if is_machine(initial) else callable(successors)):
+        raise BadMachine("pass an initial state and `successors`, or only a transitions.Machine")
+    if not (options.deadlocks or any(options.list_predicates())):
+        raise BadMachine(
+            "nothing to check: pass one or more functions in `invariants`, `sometimes` or "
+            "`eventually`"
+        )
+
+
+def _run_check(
+    initial: Any, successors: Any, options: MachineOptions, on_progress: ProgressHook | None
+) -> MachineResult:
+    _refuse_bad_combination(initial, successors, options)
     models = None
     outside = Heap([successors])
-    if successors is None:
-        models = Models(initial, [*checks, goal])
-        initial = models.save()
-        successors = models.fire_triggers
-    else:
-        outside.track((successors, checks, goal), "successors")
-    problem = MachineProblem(
-        initial, successors, checks, goal, deadlocks, max_states, models, outside
-    )
     with ExitStack() as cleanup:
+        if successors is None:
+            models = Models(initial, options.list_predicates())
+            starts = _save_initial_states(models, options.initial_states, cleanup)
+            successors = models.fire_triggers
+        else:
+            starts = options.initial_states or [initial]
+            outside.track((successors, options.list_predicates()), "successors")
+        problem = MachineProblem(starts, successors, options, models, outside, on_progress)
         if gc.isenabled():
             cleanup.callback(gc.enable)
             gc.disable()
-        if models:
-            cleanup.callback(models.restore, initial)
         with suppress(LayoutMatters):
-            return _find_verdict(MachineSearch(problem, is_exact=False))
-        return _find_verdict(MachineSearch(problem, is_exact=True))
+            return find_verdict(MachineSearch(problem, is_exact=False))
+        return find_verdict(MachineSearch(problem, is_exact=True))
 
 
-def _find_verdict(search: MachineSearch) -> MachineResult:
-    stop = search.run()
-    count = len(search.states)
-    models = search.problem.models
-    # Steps with arguments could change any verdict but a violation that was already reached.
-    if models and models.missing_arguments and not (stop and stop.outcome is CheckOutcome.SAFETY):
-        raise models.missing_arguments
-    confirm_verdict(search, stop)
-    if stop is None:
-        if not any(search.targets):
-            remedy = "`successors` must yield (label, next state) for the initial state"
-            if models:
-                remedy = (
-                    f"the initial state enables none of {', '.join(models.steps):.200}. Declare "
-                    'the step that enables one, as in `add_transition("start", "idle", "ready")`'
-                )
-            raise BadMachine(f"no step fired, so nothing was checked: {remedy}")
-        what = f"no violation in all {count:,} states"
-        if models and models.has_automatic_triggers:
-            what += "; automatic to_STATE triggers were not tried"
-        unfired = [step for step in models.steps if step not in search.fired] if models else []
-        return MachineResult(CheckOutcome.FINE.name, what, count, [], [], unfired)
-    path = search.find_path(stop.number)
-    trace = [models.describe(search.states[n]) if models else search.states[n] for n in path]
-    if stop.outcome is CheckOutcome.INCOMPLETE:
-        latest = describe_change({}, trace[-1])
-        what = f"{stop.what}; bound any value that grows. Last state: {latest:.200}"
-        if models and (outside := {each.name for each in search.states[stop.number].originals}):
-            what += f"; changed outside the model: {', '.join(sorted(outside))}"
-        if models:
-            what += ". A large machine is much faster to check as a `successors` function"
-        return MachineResult(stop.outcome.name, what, count, [], [])
-    steps = [search.arrivals[number][1] for number in path[1:]] + [stop.step] * bool(stop.step)
-    return MachineResult(stop.outcome.name, stop.what, count, steps, trace)
+def _save_initial_states(
+    models: Models, entries: list[Any] | None, cleanup: ExitStack
+) -> list[Any]:
+    """Return a snapshot of each initial state. `cleanup` will undo what the search changes."""
+    base = models.save()
+    cleanup.callback(models.restore, base)
+    if entries is None:
+        return [base]
+    starts = [models.build_initial_state(base, entry) for entry in entries]
+    for start in starts:
+        cleanup.callback(models.restore, start)  # steps change the caller's lists in an entry
+    return starts
 
 
-def _find_machine_of_model(model: Any) -> Any:
-    """Return the `transitions.Machine` that has this model, or None."""
-    return next((each for each in find_machines(model) if id(model) in map(id, each.models)), None)
-
-
-def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
+def check_module(
+    target: str, max_states: int = STATES_MAX, on_progress: ProgressHook | None = None
+) -> MachineResult:
     """Check `MODULE:NAME`, with that module's `successors`, `invariants` and `check_options`."""
     module, _, name = target.rpartition(":")
+    return check_loaded_module(module, load_module(module), name, max_states, on_progress)
+
+
+def load_module(module: str) -> dict[str, Any]:
+    """Run a module or a .py file, and return its variables. Raises `BadMachine`."""
     is_file = module.endswith(".py")
     folder = os.path.abspath(os.path.dirname(module) if is_file else "")
     if folder not in sys.path:
@@ -183,19 +166,67 @@ def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
             names = runpy.run_path(f"{local}.py")  # another module, such as `queue`, shadows it
     except (Exception, SystemExit) as error:
         raise BadMachine(f"cannot load {module}: {type(error).__name__}: {error}") from error
+    return names
+
+
+def check_loaded_module(
+    module: str,
+    names: dict[str, Any],
+    name: str,
+    max_states: int = STATES_MAX,
+    on_progress: ProgressHook | None = None,
+) -> MachineResult:
+    """Check the variable `name` among a module's `names`. Prints warnings to standard error."""
+    options = names.get("check_options", {})
+    if not isinstance(options, dict) or options.keys() - OPTION_NAMES:
+        raise BadMachine(f"`check_options` must be a dictionary with {', '.join(OPTION_NAMES)}")
     if name in names and "successors" not in names and not is_machine(names[name]):
         names = names | {name: _find_machine_of_model(names[name]) or names[name]}
-    needed = [name, "invariants", *([] if is_machine(names.get(name)) else ["successors"])]
+    for unused in _list_unused_options(names, options):
+        print(f"pinfold: `{unused}` is not checked: put it in `check_options`", file=sys.stderr)
+    needed = [name]
+    if not options.keys() & {"sometimes", "eventually"}:
+        needed.append("invariants")
+    if not is_machine(names.get(name)):
+        needed.append("successors")
     if missing := [each for each in needed if each not in names]:
         raise BadMachine(f"{module} does not define {missing[0]!r}")
-    successors = names["successors"] if "successors" in needed else None
-    if "check_options" not in names and (unused := names.keys() & {"deadlocks", "goal"}):
-        print(
-            f"pinfold: `{min(unused)}` is not checked: put it in `check_options`", file=sys.stderr
+    initial = names[name]
+    successors = None if is_machine(initial) else names["successors"]
+    if successors is not None and "initial_states" in options:
+        if initial is not successors and initial is not options["initial_states"]:
+            raise BadMachine(f"with `initial_states`, check {module}:successors instead of {name}")
+        initial = _Omitted.OMITTED
+    elif initial is successors:
+        raise BadMachine("name the initial state, or put `initial_states` in `check_options`")
+    checked = read_options(names.get("invariants", ()), max_states=max_states, **options)
+    return _run_check(initial, successors, checked, on_progress)
+
+
+def _find_machine_of_model(model: Any) -> Any:
+    """Return the `transitions.Machine` that has this model, or None."""
+    return next((each for each in find_machines(model) if id(model) in map(id, each.models)), None)
+
+
+def _list_unused_options(names: dict[str, Any], options: dict[str, Any]) -> list[str]:
+    """Return the variables that are named like an option, and that the check does not receive."""
+    used = {
+        id(each)
+        for each in _flatten(
+            [options.get("goal"), options.get("sometimes"), options.get("eventually")]
         )
-    options = names.get("check_options", {})
-    if not isinstance(options, dict) or options.keys() - {"deadlocks", "goal"}:
-        raise BadMachine('`check_options` must be a dictionary with "deadlocks", "goal" or both')
-    return check_machine(
-        names[name], successors, names["invariants"], max_states=max_states, **options
-    )
+    }
+    return [
+        name
+        for name in OPTION_NAMES
+        if name in names and name not in options and id(names[name]) not in used
+    ]
+
+
+def _flatten(values: Iterable[Any]) -> Iterator[Any]:
+    """Yield each function among nested lists and tuples."""
+    for value in values:
+        if isinstance(value, list | tuple):
+            yield from _flatten(value)
+        elif callable(value):
+            yield value
