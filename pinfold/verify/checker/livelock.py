@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from pinfold.verify.checker.state_view import list_steps
-from pinfold.verify.checker.world import State, World
+from pinfold.verify.checker.successors import State
+from pinfold.verify.checker.world import World
 
 _Graph = dict[State, list[State]]
 

@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 
 from pinfold.core.ids import NodeName
 from pinfold.verify.checker.state_view import describe_state, get_directory_state
-from pinfold.verify.checker.successors import DIR
-from pinfold.verify.checker.world import State, World
+from pinfold.verify.checker.successors import DIR, State
+from pinfold.verify.checker.world import World
 
 Cluster = dict[str, Any]
 """The result of `describe_cluster`."""

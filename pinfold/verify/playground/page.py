@@ -26,7 +26,8 @@ from pinfold.verify.checker.state_view import (
     list_steps,
     take_step,
 )
-from pinfold.verify.checker.world import State, World
+from pinfold.verify.checker.successors import State
+from pinfold.verify.checker.world import World
 from pinfold.verify.mutants import MUTANTS, planted
 from pinfold.verify.playground import terms
 from pinfold.verify.playground.changes import describe_cluster, list_changes, list_stuck_work
