@@ -1,6 +1,8 @@
-// Precompiles the modules that the page imports, with the page's own Python, which halves the page's load time.
+// Precompiles the modules that the pages import, with their own Python, which halves the load time. Also bundles the editor.
 // `make play` calls this after build.py.
 import { readFileSync, writeFileSync } from "node:fs";
+import { fileURLToPath } from "node:url";
+import esbuild from "../../../build/play/node_modules/esbuild/lib/main.js";
 import { loadPyodide } from "../../../build/play/node_modules/pyodide/pyodide.mjs";
 
 const fileUrl = (name) => new URL(`files/${name}`, import.meta.url);
@@ -12,7 +14,8 @@ const compileArchive = python.runPython(`
 import io, lzma, sys, tarfile, zipfile
 from importlib._bootstrap_external import _code_to_hash_pyc
 import pkgutil, transitions
-from pinfold.verify.playground import page
+import pinfold.verify.lifecycle  # for the editor's code
+from pinfold.verify.playground import editor, page
 page.list_worlds()
 for world, bugs in page.BUGS_BY_WORLD.items():
     for bug in bugs:
@@ -57,3 +60,14 @@ writeFileSync(fileUrl("python_stdlib.zip"), compileArchive(readBytes("python_std
 // Not optimized: the page shows pinfold's docstrings and relies on its assertions.
 const compiled = compileArchive(readBytes(sources), ["pinfold/"], 0);
 writeFileSync(fileUrl("pinfold.tar.xz"), python.globals.get("convert_to_tar_xz")(compiled).toJs());
+
+const pathOf = (name) => fileURLToPath(new URL(name, import.meta.url));
+await esbuild.build({
+  entryPoints: [pathOf("codemirror.mjs")],
+  outfile: pathOf("files/codemirror.js"),
+  nodePaths: [pathOf("../../../build/play/node_modules")],
+  banner: { js: `/*! CodeMirror\n${readFileSync(pathOf("../../../build/play/node_modules/@codemirror/view/LICENSE"))}*/` },
+  format: "esm",
+  bundle: true,
+  minify: true,
+});

@@ -82,6 +82,7 @@ async function startSearch() {
     if (signal.aborted) return;
     const found = searches.at(-1);
     await go(found.what ? extend(position, ...found.steps) : position, { verdict: describeSearch(searches, Boolean(position.bug)) });
+    $("violation").scrollIntoView({ block: "nearest" }); // on a phone, it is above the button
   } catch (error) {
     if (signal.aborted) return;
     stopSearch();
@@ -106,7 +107,7 @@ function render(position, page) {
   renderEvents(world, page, take);
   renderTrace(position, page.trace);
   renderRefusals(page.refused);
-  renderGlossary({ "Messages, I/O and refusals on this page": page.names, "The clients' scripts": world.verbs, ...glossary });
+  renderGlossary({ ...glossary, "The clients' scripts": world.verbs, "Messages, I/O and refusals on this page": page.names });
   $("search").disabled = Boolean(page.violation);
   // The focused button was replaced, which would send the keyboard back to the top of the page.
   if (hadFocus) hadFocus.querySelector("[aria-current] button, #steps button")?.focus({ preventScroll: true });
@@ -136,14 +137,18 @@ function renderCluster(world, page, take) {
 
 function renderEvents(world, page, take) {
   const events = page.next.map((step, index) => ({ ...step, onclick: take(index) }));
-  const renderButton = ({ text, about, onclick }, key) =>
-    make("li", {}, make("button", { onclick }, key, make("span", {}, make("span", { class: "name" }, text), make("small", {}, renderCode(about)))));
+  const explained = new Set(); // an explanation is shown at its first event only
+  const renderButton = ({ text, about, onclick }, key) => {
+    const explanation = !explained.has(about) && make("small", {}, renderCode(about));
+    explained.add(about);
+    return make("li", {}, make("button", { onclick }, key, make("span", {}, make("span", { class: "name" }, text), explanation)));
+  };
   const normal = events.filter((step) => !step.fault).map((step, at) => renderButton(step, at < NUMBER_KEYS && make("kbd", {}, String(at + 1))));
   const quiescent = page.is_quiescent && make("li", { class: "hint" }, "The cluster is quiescent: all clients have exited, and no work is left.");
   fill($("steps"), quiescent, normal);
   fill($("fault-steps"), events.filter((step) => step.fault).map((step) => renderButton(step)));
-  const budgets = Object.entries(world.faults).map(([fault, name]) => `${name}: ${page.cluster.budgets[fault]}`);
-  $("budgets").textContent = budgets.length ? `Faults left. ${budgets.join(", ").replace(/^./, (first) => first.toUpperCase())}.` : `This world has none. The world "${nameWorld(worlds[0])}" has lost messages and crashes.`;
+  const budgets = Object.entries(world.faults).map(([fault, name]) => `${name} (${page.cluster.budgets[fault]})`);
+  $("budgets").textContent = budgets.length ? `Still allowed: ${budgets.join(", ")}.` : `This world has none. The world "${nameWorld(worlds[0])}" has lost messages and crashes.`;
   $("violation").hidden = !page.violation;
   fill($("violation"), page.violation && renderViolation(page.violation));
 }
@@ -157,7 +162,8 @@ function renderTrace(position, trace) {
       ...step.answers.map((answer) => `${answer.to} receives: ${answer.kind}${answer.reason && ` (${answer.reason})`}`),
     ];
     const attributes = { class: `${at > position.at ? "later" : ""} ${step.fault ? "fault" : ""}`, "aria-current": at === position.at && "step" };
-    const lines = (effects.length ? effects : ["no visible change"]).map((effect) => make("small", {}, effect));
+    const nothing = step.message < 0 ? "no visible change" : "no visible change, except that the message is gone";
+    const lines = (effects.length ? effects : [nothing]).map((effect) => make("small", {}, effect));
     return make("li", attributes, make("button", { onclick: () => go({ ...position, at }) }, `${at}. `, make("span", { class: "name" }, step.text), lines));
   });
   fill($("trace"), items);

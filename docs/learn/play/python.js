@@ -22,10 +22,11 @@ export class Python {
   async call(name, args = [], { onProgress, signal } = {}) {
     await this.ready;
     const number = ++this.#callCount;
-    const ticket = onProgress && URL.createObjectURL(new Blob());
+    const ticket = signal && URL.createObjectURL(new Blob());
     const revoke = () => ticket && URL.revokeObjectURL(ticket);
+    if (signal?.aborted) revoke();
     signal?.addEventListener("abort", revoke);
-    this.#worker.postMessage({ number, module: this.#module, name, args, ticket });
+    this.#worker.postMessage({ number, module: this.#module, name, args, hasReport: Boolean(onProgress), ticket });
     return new Promise((resolve, reject) => this.#calls.set(number, { resolve, reject, onProgress })).finally(revoke);
   }
 

@@ -27,7 +27,7 @@ function describeLivelock({ stuck, distance, cycle }) {
   const start = distance ? `${formatCount(distance, "step")} from here, these` : "These";
   return [
     "Livelock",
-    paragraph(`No order of events leads to quiescence any more, unless another fault occurs. ${start} events can repeat forever:`),
+    paragraph(`Without another fault, no order of events leads to quiescence any more. ${start} events can repeat forever:`),
     list("ol", cycle),
     stuck.length > 0 && [paragraph("The work that they never finish:"), list("ul", stuck)],
   ];

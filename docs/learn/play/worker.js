@@ -41,15 +41,15 @@ function isWanted(ticket) {
   }
 }
 
-onmessage = async ({ data: { number, module, name, args, ticket } }) => {
+onmessage = async ({ data: { number, module, name, args, hasReport, ticket } }) => {
   const python = await loaded;
   const report = (progress) => {
     postMessage({ number, progress });
-    return isWanted(ticket);
+    return !ticket || isWanted(ticket);
   };
   try {
     const call = python.pyimport(`pinfold.verify.playground.${module}`)[name];
-    const text = call(...args.map((each) => python.toPy(each)), ...(ticket ? [report] : []));
+    const text = call(...args.map((each) => python.toPy(each)), ...(hasReport ? [report] : []));
     postMessage({ number, result: JSON.parse(text) });
   } catch (error) {
     postMessage({ number, error: { name: error.type ?? error.name, message: error.message } });
