@@ -292,14 +292,19 @@ manifests:
 # Includes the playground if `make play` has run. docs/search.js ranks the search results.
 MERMAID := 12.4.1
 LUNR := 2.3.9
-docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz build/lunr-$(LUNR).tgz
+IFRAME_WORKER := 1.0.4
+docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz build/lunr-$(LUNR).tgz build/iframe-worker-$(IFRAME_WORKER).tgz
 	$(BIN)/python docs/site.py
 	tar -xzf build/mermaid-$(MERMAID).tgz -C build/pages --strip-components=2 package/dist/mermaid.min.js
+	tar -xzOf build/iframe-worker-$(IFRAME_WORKER).tgz package/shim/index.js > build/pages/iframe-worker.js
 	$(BIN)/zensical build --clean --strict
 	tar -xzOf build/lunr-$(LUNR).tgz package/lunr.min.js | cat - docs/search.js > "$$(ls build/site/assets/javascripts/workers/search.*.js)"
 
 build/lunr-$(LUNR).tgz:
 	mkdir -p build && npm pack --silent --pack-destination build lunr@$(LUNR)
+
+build/iframe-worker-$(IFRAME_WORKER).tgz:
+	mkdir -p build && npm pack --silent --pack-destination build iframe-worker@$(IFRAME_WORKER)
 
 # The site serves Mermaid itself, so that diagrams render offline.
 build/mermaid-$(MERMAID).tgz:

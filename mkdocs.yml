@@ -10,10 +10,14 @@ theme:
   font: false # nothing is fetched from elsewhere
   features: [navigation.tabs, navigation.top, search.highlight, content.code.copy]
   palette:
-    - { media: "(prefers-color-scheme: light)", scheme: default, primary: white }
-    - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black }
+    # The theme stores the first choice. Only this entry keeps following the system.
+    - { media: "(prefers-color-scheme)", toggle: { icon: material/brightness-auto, name: Use the light theme } }
+    - { media: "(prefers-color-scheme: light)", scheme: default, primary: white, toggle: { icon: material/brightness-7, name: Use the dark theme } }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, toggle: { icon: material/brightness-4, name: Follow the system's theme } }
 
 extra_css: [docs/site.css]
+extra:
+  polyfills: [iframe-worker.js] # runs the search in a folder; the plugin `offline` would fetch it from elsewhere
 
 nav:
   - Home: README.md
@@ -91,6 +95,7 @@ nav:
 
 plugins:
   - search
+  - offline
   - mkdocstrings:
       handlers:
         python:

@@ -12,6 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
 PUBLISHED_SUFFIXES = (".md", ".png", ".svg", ".html", ".css", ".js")
+DIAGRAM_SCRIPTS = ("mermaid.min.js", "docs/diagrams.js")
 UNSEARCHED = (
     "specs/mutants.md",
     "specs/invariants.md",
@@ -51,9 +52,8 @@ def main() -> None:
             )
         if "```mermaid" in source:  # the script is large, so only pages with a diagram load it
             up = "../" * len(path.parent.relative_to(PAGES).parts)
-            path.write_text(
-                f'{source}\n<script src="{up}mermaid.min.js"></script>\n', encoding="utf-8"
-            )
+            scripts = "".join(f'<script src="{up}{name}"></script>\n' for name in DIAGRAM_SCRIPTS)
+            path.write_text(f"{source}\n{scripts}", encoding="utf-8")
     files = ROOT / "docs" / "learn" / "play" / "files"
     if files.is_dir():
         shutil.copytree(files, PAGES / files.relative_to(ROOT))
