@@ -17,10 +17,9 @@ from pathlib import Path
 from attrs import define
 
 from pinfold.core.directory.records import table
-from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
-from pinfold.verify.checker.world import World
+from pinfold.verify.checker.check import WorldResult, check_world
 from pinfold.verify.checker.world_file import load_world, world_names
-from pinfold.verify.coverage import list_precondition_names, record_coverage
+from pinfold.verify.coverage import list_precondition_names
 from pinfold.verify.lifecycle import list_preconditions
 from pinfold.verify.mutants.patching import Patcher
 from tests.support.machine_coverage import UNREACHABLE
@@ -80,8 +79,9 @@ def disable_precondition(check: str) -> Iterator[None]:
         patcher.undo()
 
 
-def run_model_checker_on_config(world: str) -> SearchResult:
-    return explore(World(load_world(world)).packed, states_max=STATES_MAX)
+def run_model_checker_on_config(world: str) -> WorldResult:
+    """Check a world as `pinfold check` does, which also counts the steps of a failed setup."""
+    return check_world(load_world(world), states_max=STATES_MAX)
 
 
 def find_worlds_failing_preconditions() -> dict[str, list[str]]:
@@ -94,10 +94,9 @@ def find_worlds_failing_preconditions() -> dict[str, list[str]]:
     }
     for world in world_names():
         if load_world(world).tier == "fast":
-            with record_coverage() as coverage:
-                states = run_model_checker_on_config(world).states
-            for check in {refused.partition(": ")[2] for refused in coverage.refused}:
-                found[check].append((states + STATES_MAX * ("-" in world), world))
+            result = run_model_checker_on_config(world)
+            for check in {refused.partition(": ")[2] for refused in result.checks_refused}:
+                found[check].append((result.states + STATES_MAX * ("-" in world), world))
     return {check: [world for _, world in sorted(worlds)] for check, worlds in found.items()}
 
 
@@ -105,8 +104,8 @@ def find_counterexample(check: str, refusal: str, worlds: list[str]) -> TableRow
     for world in worlds:
         with disable_precondition(check):
             found = run_model_checker_on_config(world)
-        if found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
-            return TableRow(check, refusal, world, len(found.path), found.what.partition("\n")[0])
+        if found.transcript:
+            return TableRow(check, refusal, world, found.steps, found.what.partition("\n")[0])
     return TableRow(
         check,
         refusal,
