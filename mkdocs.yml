@@ -59,6 +59,7 @@ nav:
       - docs/learn/6_crashes.md
       - docs/learn/7_proof.md
       - docs/learn/8_lock.md
+      - docs/learn/9_liveness.md
       - docs/learn/own_machine.md
       - docs/learn/checks.md
       - docs/learn/play.md

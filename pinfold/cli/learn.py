@@ -158,10 +158,14 @@ def _format_verdict(
     )
     violation, *record = first.what.splitlines()
     copies = [line for line in record if line.lstrip().startswith("copy ")]
+    # A vacuous or incomplete check has no steps to show.
+    heading = (
+        [f"World {first.world}: shortest counterexample.", "", *trace]
+        if trace
+        else [f"World {first.world}: {first.outcome}."]
+    )
     return [
-        f"World {first.world}: shortest counterexample.",
-        "",
-        *trace,
+        *heading,
         "",
         violation,
         *copies,

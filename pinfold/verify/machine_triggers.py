@@ -93,7 +93,7 @@ def _set_state(machine: Any, model: Any, state: Any) -> None:
     """Put a model into a state without any callback, as `Machine(initial=state)` does."""
     try:
         machine.set_state(state, model)
-    except (ValueError, TypeError, AttributeError):
+    except (ValueError, TypeError, AttributeError, IndexError):
         raise BadMachine(
             f"`initial_states` has {state!r:.80}, which is not a state of the machine: list its "
             "states, or dictionaries of its model's attributes"

@@ -193,7 +193,7 @@ def check_loaded_module(
         raise BadMachine(f"{module} does not define {missing[0]!r}")
     initial = names[name]
     successors = None if is_machine(initial) else names["successors"]
-    if successors is not None and "initial_states" in options:
+    if successors is not None and options.get("initial_states") is not None:
         if initial is not successors and initial is not options["initial_states"]:
             raise BadMachine(f"with `initial_states`, check {module}:successors instead of {name}")
         initial = _Omitted.OMITTED

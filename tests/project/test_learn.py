@@ -21,10 +21,11 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.verify.checker.search import CheckOutcome, explore
-from pinfold.verify.course import diagrams, toy_machine
+from pinfold.verify.course import diagrams, lessons, toy_machine, two_phase_commit
 from pinfold.verify.course.lessons import (
     LESSONS,
     Lesson,
+    LessonResult,
     detect_whether_lesson_code_is_edited,
     model_check_lesson_world,
     package_folder,
@@ -32,6 +33,7 @@ from pinfold.verify.course.lessons import (
 from tests.support import precondition_page
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
+OWN_MACHINE_LESSONS = ("8_lock", "9_liveness")
 
 
 def read_lesson_page(lesson: Lesson) -> str:
@@ -52,7 +54,7 @@ def learn_check_output_by_lesson() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
-def test_lesson_page_shows_the_real_code_change_and_counterexample(
+def test_lesson_page_shows_the_real_code_change(
     lesson: Lesson, learn_check_output_by_lesson: dict[str, Any]
 ) -> None:
     result = learn_check_output_by_lesson[lesson.name]
@@ -66,29 +68,30 @@ def test_lesson_page_shows_the_real_code_change_and_counterexample(
         "".join(line[1:] for line in edit.splitlines(True) if line[0] in kept)
         for kept in ("- ", "+ ")
     )
-    if lesson.name == "8_lock":
+    if lesson.name in OWN_MACHINE_LESSONS:
         old, new = (text.strip() for text in (old, new))
     assert old in lesson.right or lesson.right.strip() in old
     assert new in lesson.wrong or lesson.wrong.strip() in new
-    page_lines = [
-        re.sub(r"^ +\d+ +", "", line)
-        for block in code_blocks(text, "text")
-        for line in block.splitlines()
-    ]
-    counterexample = result["broken"]["story"] if lesson.name != "0_protocol" else []
-    positions = [
-        next(
-            (
-                index
-                for index, line in enumerate(page_lines)
-                if line.startswith(step.partition(";")[0])
-            ),
-            -1,
-        )
-        for step in counterexample
-    ]
-    assert -1 not in positions
-    assert positions == sorted(positions)
+
+
+@pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
+def test_lesson_page_shows_exactly_the_printed_counterexample(
+    lesson, learn_check_output_by_lesson, monkeypatch, capsys
+):
+    broken = LessonResult(**learn_check_output_by_lesson[lesson.name]["broken"])
+    monkeypatch.setattr(lessons, "check_lesson_in_temp_package", lambda _: [broken])  # has run
+    main(["learn", str(LESSONS.index(lesson)), "--broken"])
+    printed = capsys.readouterr().out.partition("counterexample.\n\n")[2].partition("\nHint: ")[0]
+    text = read_lesson_page(lesson)
+    if lesson.name in OWN_MACHINE_LESSONS:
+        # These pages show `pinfold check`, which adds the states. test_own_machines.py runs it.
+        (block,) = code_blocks(text[text.index("<details") : text.index("</details")], "text")
+        steps = re.findall(r"^( +[1-9]\d*  .*?):", block, re.MULTILINE)
+        shown = ["\n".join([*steps, "", block.splitlines()[-1].partition(": ")[2], ""])]
+    else:
+        shown = [block for block in code_blocks(text, "text") if block.startswith("  1  ")]
+        assert set(re.findall(r"\b[A-Z]+-\d+\b", text)) == {broken.invariant}
+    assert shown == [printed]
 
 
 @pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
@@ -116,6 +119,12 @@ def test_learn_prints_a_hint_or_a_diagram_but_not_the_repair(capsys):
     assert "    a->>lock: writes\n    Note over lock: no_stale_write" in capsys.readouterr().out
     assert main(["learn", "8", "--diagram"]) == 0
     assert "no counterexample to draw" in capsys.readouterr().out
+
+
+def test_learn_reports_a_vacuous_repair_without_a_counterexample(monkeypatch, capsys):
+    monkeypatch.setattr(two_phase_commit, "can_vote", lambda status: status == "prepared")
+    assert main(["learn", "9"]) == 1
+    assert ": VACUOUS.\n\nall_committed: holds in none of the" in capsys.readouterr().out
 
 
 RETIRE = "with_role(other, RETIRING, facts.grace_due)"
@@ -153,6 +162,7 @@ PARTIAL_REPAIRS = [
     (8, ">= max(self.written, default=0)", "== len(self.written) + 1"),
     (8, "max(", "min("),
     (8, "self.tokens[client] >= max(self.written, default=0)", "False"),
+    (9, '"prepared"', '"committed"'),
 ]
 
 
@@ -274,7 +284,7 @@ def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture
     assert [f"{each.name}.md" for each in LESSONS] == re.findall(
         r"^\| \d \| \[.*?\]\((.*?)\)", contents, re.MULTILINE
     )
-    for arguments in (["learn", "9"], ["learn", "--broken"]):
+    for arguments in (["learn", str(len(LESSONS))], ["learn", "--broken"]):
         assert main(arguments) == 2
         assert capsys.readouterr().err.count("\n") == 1
 
@@ -300,5 +310,7 @@ def test_model_checker_detects_each_removed_precondition_as_documented(check: st
     world, steps = DOCUMENTED_PRECONDITIONS[check]
     with precondition_page.disable_precondition(check):
         found = precondition_page.run_model_checker_on_config(world)
-    assert found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
-    assert len(found.path) == int(steps)
+    printed = [line for line in found.transcript if re.match(r" {0,2}\d+  ", line)]
+    assert len(printed) == int(steps) > 0
+    row_end = f"| `{world}` | {steps} | {found.what.splitlines()[0]} |"
+    assert row_end in precondition_page.PAGE.read_text(encoding="utf-8")

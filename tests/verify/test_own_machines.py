@@ -60,7 +60,7 @@ def test_bug_in_documented_two_phase_commit_is_found(folder, capsys):
     (folder / "two_phase.py").write_text(source)
     runpy.run_path("two_phase.py", run_name="__main__")
     transcript = capsys.readouterr().out
-    assert [transcript] == read_blocks("own_machine.md", "text")
+    assert transcript == read_blocks("own_machine.md", "text")[0]
     assert main(["check", "two_phase:initial"]) == 12
     assert capsys.readouterr().out.startswith(f"{transcript}\nstateDiagram-v2\n")
     (folder / "fixed").mkdir()
@@ -68,6 +68,47 @@ def test_bug_in_documented_two_phase_commit_is_found(folder, capsys):
     assert main(["check", "fixed/two_phase.py:initial", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["outcome"] == "FINE"
     assert main(["check", "fixed/two_phase.py:initial", "--max-states", "3"]) == 3
+
+
+def print_check(capsys, source):
+    """Return what `pinfold check` prints for this source, before the diagram."""
+    Path("mine.py").write_text(source)
+    main(["check", "mine.py:initial"])
+    output = capsys.readouterr()
+    assert not output.err
+    return output.out.partition("\nstateDiagram")[0]
+
+
+def test_documented_liveness_check_prints_its_stop(folder, capsys):
+    source, options, _ = read_blocks("own_machine.md", "python")
+    _, shown = read_blocks("own_machine.md", "text")
+    assert print_check(capsys, source.replace("any(", "all(") + options) == shown
+
+
+def test_lesson_9_prints_what_its_page_shows(folder, capsys):
+    lesson = LESSONS[9]
+    source, sometimes, eventually, fair = read_blocks("9_liveness.md", "python")
+    mute = source.replace(lesson.wrong, "return False\n")
+    texts = [source, mute + sometimes, source + sometimes, source + fair]
+    assert [print_check(capsys, text) for text in texts] == read_blocks("9_liveness.md", "text")
+    repaired = source.replace(lesson.wrong, lesson.right) + fair
+    assert (package_folder() / lesson.file).read_text().endswith(repaired)
+    for text in (mute, source + eventually, repaired):
+        assert print_check(capsys, text).splitlines()[-1].startswith("FINE")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "verdict"),
+    [
+        ('if state["lost"] == "none":', "if True:", "can repeat forever"),
+        ('("gives up",', '("gives up", "learns the decision",', "the execution can stop"),
+        ("[all_decided]", '[(lambda state: state["a"] == "prepared", all_decided)]', "FINE"),
+    ],
+)
+def test_further_exercises_of_lesson_9_end_as_promised(folder, capsys, old, new, verdict):
+    source = (package_folder() / LESSONS[9].file).read_text()
+    assert old in source
+    assert verdict in print_check(capsys, source.replace(old, new))
 
 
 def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
@@ -429,6 +470,6 @@ def test_mistyped_precondition_is_refused_with_the_valid_names():
 
 
 def test_documented_lifecycle_walk_prints_its_comments(capsys):
-    source = read_blocks("own_machine.md", "python")[1]
+    source = read_blocks("own_machine.md", "python")[2]
     exec(source, {})  # noqa: S102  # trusted code from the docs
     assert capsys.readouterr().out.splitlines() == re.findall(r"print.*# (\w+)", source)
