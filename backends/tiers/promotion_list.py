@@ -1,8 +1,7 @@
 """The runs that a node is promoting from SSD, in the header of its shared memory.
 
 A reader on the same host uses the list to decide whether to wait for a run. It is only a hint, and
-has no lock: a torn entry costs a needless wait or a read through the socket. An older node leaves
-these bytes zero, which is an empty list.
+has no lock: a torn entry costs a needless wait or a read through the socket.
 """
 
 from __future__ import annotations

@@ -47,13 +47,9 @@ def try_relocate(ctx: StepContext, record: CallRecord, route: answers.Route) -> 
     return True
 
 
-def _must_keep_group(route: answers.Route, answer: object) -> bool:
-    """Whether the transfer has failed, and an eviction would remove more than this put writes."""
-    if isinstance(answer, answers.Refused):
-        return answer.refusal.reason == "LastReadable"
-    # Release 0.5 ignores `for_rewrite`, so the client rules out what the route shows.
-    has_failed = isinstance(answer, answers.Awaited) and answer.outcome == "gone"
-    return has_failed and bool(route.run or route.replicas)
+def _must_keep_group(answer: object) -> bool:
+    """Whether the directory has refused an eviction that would remove more than this put writes."""
+    return isinstance(answer, answers.Refused) and answer.refusal.reason == "LastReadable"
 
 
 def advance_relocation(ctx: StepContext, record: CallRecord, completion: Completion) -> bool:
@@ -65,7 +61,7 @@ def advance_relocation(ctx: StepContext, record: CallRecord, completion: Complet
     if isinstance(answer, answers.ReplicaAccepted) or outcome == "timeout":
         copy = (completion.message if outcome else completion.answer).copy
         long_poll_for_copy_condition(ctx, record, "readable", route.group, copy)
-    elif _must_keep_group(route, answer):
+    elif _must_keep_group(answer):
         record.waits = TRIES_MAX
         return True
     elif outcome == "gone":

@@ -13,6 +13,7 @@ from pinfold.core.ids import Tier
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.freeing import report_if_only_file_is_left
 from pinfold.core.node.state import NodeConfig, NodeState, OpKind
+from pinfold.core.reports import DISK_IS_WRITABLE
 
 
 def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
@@ -49,7 +50,7 @@ def _retry_releases_soon(ctx: StepContext) -> None:
 def count_memory_slots(state: NodeState, config: NodeConfig) -> int:
     """Return the value of `Heartbeat.memory_slots`."""
     if not state.unwritable_tiers:
-        return -1
+        return DISK_IS_WRITABLE
     unusable = state.unwritable_tiers + state.lost_tiers
     quarantined = [pool.quarantined for tier, pool in state.slots.items() if tier not in unusable]
     capacity = config.count_capacity_without(unusable)

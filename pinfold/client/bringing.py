@@ -30,7 +30,7 @@ from pinfold.core.ids import NO_COPY, CopyId, GroupId, Key, NodeName, Role, Tier
 from pinfold.loops.client.future import CallFailed, check_timeout
 
 GROUPS_MAX: Final = 32
-"""The most groups in transfer at once. Older nodes fail the transfers beyond `node.jobs_max`."""
+"""The most groups in transfer at once. Those beyond `node.jobs_max` would only wait in a queue."""
 TRANSFERS_MAX: Final = 3
 """How often one group's transfer is started before the call gives it up."""
 WAIT_MS_MAX: Final = 250

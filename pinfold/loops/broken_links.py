@@ -33,7 +33,7 @@ class Ping:
     client: Peer
 
     def encode(self) -> Read:
-        """Return the form that nodes of every release answer: a read of no copy."""
+        """Return the message that is sent: a read of no copy."""
         return Read(self.client, "probe", NO_COPY, ())
 
 
@@ -45,7 +45,7 @@ class CutOffReport:
     nodes: tuple[Peer, ...]
 
     def encode(self) -> Locate:
-        """Return the form that directories of every release accept: a lookup of no group."""
+        """Return the message that is sent: a lookup of no group."""
         return Locate(self.client, _REPORT_TOKEN, (), touch=False, cut_off=self.nodes)
 
     @staticmethod

@@ -151,7 +151,7 @@ class Process:
             state.leases.node_due = dict.fromkeys(
                 self.cell.alive, self.now_ms + CONFIG.node_lease_ms
             )
-            self.tenure = Tenure(self.election, self.claims, CONFIG, state, self.now_ms)
+            self.tenure = Tenure(self.election, self.claims, CONFIG, self.now_ms)
 
     def serve(self):
         state = self.state

@@ -376,7 +376,6 @@ def demote_authoritative_copy(
 
 def set_wanted_copies(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     after = with_new_version(group)
-    # Older releases can read the number only from a record without a writer (see `RecordCodec`).
     after.wanted_copies = facts.wanted_copies
     after.writer = SessionId(0)
     return after, copy

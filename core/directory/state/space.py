@@ -13,6 +13,7 @@ from pinfold.core.directory.state.part import Part, TickTimes
 from pinfold.core.directory.state.records import Copy
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, SessionId
+from pinfold.core.reports import DISK_IS_WRITABLE
 from pinfold.core.state_fields import Trait, UpdatedInPlace, index, soft, statistic
 
 IDLE_BOUNDS_S: Final = (
@@ -194,7 +195,7 @@ class Evictor(Part):
 class StrandedCopies(UpdatedInPlace):
     """The copies on a node's disk while it refuses writes (see `stranded.py`)."""
 
-    memory_slots: int = -1
+    memory_slots: int = DISK_IS_WRITABLE
     """The node's last `Heartbeat.memory_slots`."""
     copies: dict[CopyId, bool] = soft(dict)
     """The value is True for a FREEING copy."""
@@ -205,6 +206,10 @@ class StrandedCopies(UpdatedInPlace):
     """The last copy that the pass over the node's copies has examined, or None after the pass."""
     in_memory: dict[CopyId, None] = soft(dict)
     """The node's other copies."""
+
+    @property
+    def refuses_writes(self) -> bool:
+        return self.memory_slots != DISK_IS_WRITABLE
 
 
 @define

@@ -31,7 +31,7 @@ class Correction(NamedTuple):
 
 
 def send_corrections(router: Router, corrections: Mapping[Cell, Correction]) -> Plan[None]:
-    """Send each correction in a lookup of no groups, which released directories accept too."""
+    """Send each correction in a lookup of no groups."""
     steps = {}
     for cell, correction in corrections.items():
         query = Locate(CLIENT_PLACEHOLDER, "", (), touch=False, correction=tuple(correction))

@@ -10,7 +10,7 @@ from attrs import define
 
 from pinfold.core import answers
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import HoldId
+from pinfold.core.ids import NOT_COUNTED, HoldId
 
 
 @define
@@ -101,10 +101,10 @@ def merge_evict_responses(responses: Sequence[Any]) -> Any:
 
 def merge_await_responses(responses: Mapping[str, answers.Awaited]) -> answers.Awaited:
     name, answer = max(responses.items(), key=lambda item: item[1].outcome == "timeout")
-    counts = [each.evicted_groups for each in responses.values() if each.evicted_groups >= 0]
+    counts = [count.groups for each in responses.values() if (count := each.eviction_count)]
     return evolve(
         answer,
-        evicted_groups=sum(counts) if counts else -1,
+        evicted_groups=sum(counts) if counts else NOT_COUNTED,
         is_count_complete=all(each.is_count_complete for each in responses.values()),
         waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}",
         missing_nodes=tuple(node for each in responses.values() for node in each.missing_nodes),

@@ -20,7 +20,7 @@ from pinfold.core.node.state import Copy
 from pinfold.core.reports import Condition
 from pinfold.core.requests import STREAM_OWNER, Acquire, Payload
 from pinfold.loops.node.stream_threads import Round
-from pinfold.transport.envelope import RunItem
+from pinfold.transport.envelope import StreamWrite
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
@@ -44,7 +44,7 @@ class GuardedSlots:
         self._failed: dict[Round, set[CopyId]] = {}
         self._rounds = 0
 
-    def find_reserved_copy(self, client: Peer, item: RunItem) -> Copy | None:
+    def find_reserved_copy(self, client: Peer, item: StreamWrite) -> Copy | None:
         """Return the copy of a write that can be received in place, or None."""
         copy = self._machine.state.copies.get(item.write.copy)
         blocks = item.write.blocks

@@ -45,7 +45,7 @@ from pinfold.system.clock import monotonic_ms
 from pinfold.system.loans import LentBlock
 from pinfold.transport.base import BATCH_REQUESTS_MAX, Oversize
 from pinfold.transport.channel import BadFrame, MappedFile
-from pinfold.transport.envelope import RunItem
+from pinfold.transport.envelope import StreamWrite
 from pinfold.transport.frames import SMALL_BYTES, FramePool
 from pinfold.transport.keys import public_key_of
 from pinfold.transport.streams import NODE_STALL_S, Batch, Handshake, Stream
@@ -425,7 +425,7 @@ class NodeStreams:
             slots.expose(current, has_slab=served.has_slab)
         return current
 
-    def _try_add_buffers(self, served: ServedStream, current: Round, item: RunItem) -> bool:
+    def _try_add_buffers(self, served: ServedStream, current: Round, item: StreamWrite) -> bool:
         if sum(map(len, current.views)) >= ROUND_BUFFER_BYTES:
             return False
         waited_ms = monotonic_ms() - served.began_ms

@@ -28,7 +28,6 @@ from pinfold.core.ids import (
 )
 from pinfold.verify.promises import records
 from pinfold.verify.promises.records import (
-    SpaceRequest,
     count_unfreed_slots,
     get_link,
     get_usage,
@@ -210,7 +209,7 @@ def _may_evict_for_other_limit(step: Step) -> bool:
     config = step.config
     if step.event is None:  # the put that evicts between two commands is not known
         return True
-    is_flush = type(step.event) is reports.Heartbeat and SpaceRequest(*step.event.evict).id
+    is_flush = type(step.event) is reports.Heartbeat and step.event.evict.id
     has_quotas = config.quotas or state.tenants
     is_balancing = state.balancer.hot or state.balancer.read_rates or state.repairs.shared_prefixes
     is_copying = state.loader.prefetches or state.under_replicated or state.repairs.repairing

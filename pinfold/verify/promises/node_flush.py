@@ -6,6 +6,7 @@ from pinfold.core import effects, reports
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.node import flushing, local_moves, tier_space
 from pinfold.core.node.state import Copy, NodeState, OpKind, Stage
+from pinfold.core.orders import NO_SPACE_GRANT
 from pinfold.verify.promises.node_step import (
     NodeStep,
     find_stage,
@@ -15,7 +16,6 @@ from pinfold.verify.promises.node_step import (
     on_active_node,
     on_node_step,
 )
-from pinfold.verify.promises.records import SpaceGrant, SpaceRequest
 from pinfold.verify.promises.rules import require
 
 
@@ -92,7 +92,7 @@ def check_flush_waits_for_something(step: NodeStep) -> None:
     """FLUSH-1: a copy stays queued only while I/O runs, or the directory is asked for space."""
     state = step.after
     if state.flush_queue:
-        is_asking = SpaceRequest(*state.eviction_request).id != 0
+        is_asking = state.eviction_request.id != 0
         require(state.ops or is_asking, "FLUSH-1", "a flush waits, although nothing runs")
 
 
@@ -152,14 +152,14 @@ def _has_other_need_for_space(step: NodeStep) -> bool:
 def check_flush_waits_for_eviction(step: NodeStep) -> None:
     """FLUSH-1: a flush awaits space until a deadline, and asks again only after a grant."""
     before, after = step.before, step.after
-    if before.flush_queue is None or not (request := SpaceRequest(*before.eviction_request).id):
+    if before.flush_queue is None or not (request := before.eviction_request.id):
         return
     is_late = before.eviction_deadline <= step.now
-    if SpaceRequest(*after.eviction_request).id == request:
+    if after.eviction_request.id == request:
         require(not (is_late and step.is_tick), "FLUSH-1", "a flush waits without a limit")
         return
-    grant = SpaceGrant(*getattr(step.event, "evicted", ()))
-    is_answered = grant.request == request
+    grant = getattr(step.event, "evicted", NO_SPACE_GRANT)
+    is_answered = grant.request_id == request
     require(is_answered or is_late, "FLUSH-1", "a flush does not wait for its eviction")
     # A response can overtake the orders that free the space.
     is_granted = is_answered and grant.slots > 0 and grant.last_order <= step.old_link.number
@@ -170,8 +170,8 @@ def check_flush_waits_for_eviction(step: NodeStep) -> None:
 def check_flush_asks_only_for_missing_space(step: NodeStep) -> None:
     """FLUSH-1: a flush asks for no more space than its disk lacks, and none that is being freed."""
     for heartbeat in step.list_sent(reports.Heartbeat):
-        request = SpaceRequest(*heartbeat.evict)
-        if request.id > SpaceRequest(*step.before.eviction_request).id:
+        request = heartbeat.evict
+        if request.id > step.before.eviction_request.id:
             is_usable = _list_unsaved(step) and not step.after.release_retries
             is_missing = 0 < request.slots <= _count_missing_slots(step)
             require(is_usable and is_missing, "FLUSH-1", "a flush cannot use {}", request)

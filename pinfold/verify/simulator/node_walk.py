@@ -129,14 +129,14 @@ class NodeWalk:
         self._step(self._request())
         self._step(self.rng.pick((self._order, self._tick, self._notify))())
         check_exit(self.node, self.now)
-        if (request := self.node.state.eviction_request)[0] and not self.node.state.fenced:
+        if (request := self.node.state.eviction_request).id and not self.node.state.fenced:
             link = self.node.state.links[0]
             seen = orders.HeartbeatSeen(
-                0, link.term, link.incarnation, False, evicted=(*request, 0)
+                0, link.term, link.incarnation, False, evicted=orders.SpaceGrant(*request, 0)
             )
             for event, wait_ms in (
                 (seen, 0),
-                (evolve(seen, evicted=(request[0], 0, 0)), 0),
+                (evolve(seen, evicted=orders.SpaceGrant(request.id, 0, 0)), 0),
                 (events.Tick(), 5_000),
             ):
                 step_node(self.node, event, self.now + wait_ms)

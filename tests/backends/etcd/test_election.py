@@ -40,7 +40,7 @@ def begin_tenure(leases, standbys, reach):
     nodes = {name: SimpleNamespace(address=name, stopped=False) for name in leases}
     state = SimpleNamespace(nodes=nodes, leases=Leases(node_due=leases), membership=Membership())
     members = SimpleNamespace(name="a", lags_ms=standbys, reach=reach)
-    return Tenure(members, Claims(), DirectoryConfig(node_lease_ms=3_000), state, 0), state
+    return Tenure(members, Claims(), DirectoryConfig(node_lease_ms=3_000), 0), state
 
 
 def count_silent_iterations(tenure, state):
@@ -193,7 +193,7 @@ def test_outdated_report_of_a_gone_node_causes_no_failover(etcd_lease_ms, is_cle
     }
     state = SimpleNamespace(nodes=nodes, leases=Leases(node_due={"n1": 1}), membership=Membership())
     members = SimpleNamespace(name="a", lags_ms={"b": 0}, reach={"b": frozenset(nodes)})
-    tenure = Tenure(members, Claims(), DirectoryConfig(), state, 0, etcd_lease_ms)
+    tenure = Tenure(members, Claims(), DirectoryConfig(), 0, etcd_lease_ms)
     yielded_ms = next(
         now_ms
         for now_ms in range(0, 10 * etcd_lease_ms, 500)

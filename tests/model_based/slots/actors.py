@@ -12,7 +12,7 @@ from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import GetGroup
 from pinfold.core.ids import Tier
 from pinfold.core.requests import Blocks, Read
-from pinfold.transport.envelope import RunItem
+from pinfold.transport.envelope import StreamWrite
 from pinfold.transport.streams import Batch, Done, Grant, Response
 from tests.model_based.slots.scheduler import SteppedLock
 from tests.model_based.slots.world import (
@@ -31,7 +31,7 @@ def write(world, path, name="old", content="", faults=(), resumes=None):
     """Write a copy on a stream. Before the last block, wait until `resumes(world)`."""
     with closing(world.connect(CLIENTS[name], path)) as stream, suppress(ConnectionError):
         world.pause("request a write")
-        stream.send_message(Batch(writes=(RunItem(make_write(name, content), SIZES[name]),)))
+        stream.send_message(Batch(writes=(StreamWrite(make_write(name, content), SIZES[name]),)))
         ranges = stream.receive_message(Grant).ranges
         for index, block in enumerate(make_blocks(content or name)):
             if index and resumes:
@@ -56,7 +56,7 @@ def write_two_copies(world):
     """Write two copies in one batch."""
     waiting = ["bystander", "old"]
     with closing(world.connect("old", "direct")) as stream:
-        items = [RunItem(make_write(name), SIZES[name]) for name in waiting]
+        items = [StreamWrite(make_write(name), SIZES[name]) for name in waiting]
         stream.send_message(Batch(writes=tuple(items)))
         while waiting:
             grant = stream.receive_message(Grant)
@@ -78,7 +78,7 @@ def write_wrongly(world):
     content = make_blocks("late" if is_foreign else "next")
     blocks = [content[block][: SIZES["next"][block]] for block in request.blocks]
     with closing(world.connect("old" if is_foreign else "next", "plain")) as stream:
-        stream.send_message(Batch(writes=(RunItem(request, tuple(map(len, blocks))),)))
+        stream.send_message(Batch(writes=(StreamWrite(request, tuple(map(len, blocks))),)))
         stream.receive_message(Grant)
         stream.send(blocks)
         stream.send_message(Done())
