@@ -1,15 +1,16 @@
 """The playground: the state machines behave the same in WebAssembly, and the page works.
 
-`make play` fetches the dependencies.
+`make play` fetches the dependencies. The browser's scenarios are in `tests/play`.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Sequence
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -18,17 +19,19 @@ from typing import Any
 import pytest
 
 from pinfold.verify.checker.check import check_world
-from pinfold.verify.checker.state_view import build_state_view, take_step
-from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.course.lessons import LESSONS
+from pinfold.verify.playground.page import describe_position
 from pinfold.verify.simulator import simulate
+from tests.support.editor_programs import PROGRAMS, run_check_command
 
 HERE = Path(__file__).resolve().parents[1]
 ROOT = HERE.parent
 PLAY = ROOT / "docs" / "learn" / "play"
 SITE = ROOT / "build" / "site"
 FILES_MB_MAX = 15
+PLAYGROUND_FILES = ("page.mjs", "editor.mjs")
+SITE_FILES = ("site.mjs",)
 
 
 def find_reason_to_skip_tests() -> str:
@@ -41,7 +44,7 @@ def find_reason_to_skip_tests() -> str:
     sources = [
         *(ROOT / "core").rglob("*.py"),
         *(ROOT / "pinfold/verify").rglob("*.py"),
-        PLAY / "play.py",
+        PLAY / "codemirror.mjs",
     ]
     changed = max(path.stat().st_mtime for path in sources) > built.stat().st_mtime
     return "the code has changed since `make play`" if changed else ""
@@ -50,12 +53,16 @@ def find_reason_to_skip_tests() -> str:
 pytestmark = pytest.mark.skipif(
     bool(find_reason_to_skip_tests()), reason=find_reason_to_skip_tests()
 )
+needs_chromium = pytest.mark.skipif(
+    shutil.which("chromium") is None, reason="chromium is not on the PATH"
+)
 
 
-def run_nodejs_script(script: str, *arguments: str) -> Any:
-    """Run a Node.js script and return its last line of output, parsed as JSON."""
+def run_nodejs_script(script: str, *arguments: str, data: Any = None) -> Any:
+    """Run a Node.js script with `data` as its input, and return its last line. Both are JSON."""
     run = subprocess.run(
         ["node", str(HERE / "play" / script), *arguments],
+        input=json.dumps(data),
         capture_output=True,
         text=True,
         timeout=280,
@@ -75,11 +82,9 @@ def test_webassembly_results_match_native_python() -> None:
     checked = check_world(load_world("held_group"))
     assert (result["states"], result["steps"]) == (checked.states, checked.transitions)
     assert result["digest"] == simulate(7, steps=60, profile="calm").digest
-    world = World(load_world("move"))
-    state = world.initial()
-    for shown in result["shown"]:
-        assert shown == json.loads(json.dumps(build_state_view(world, state)))
-        state = take_step(world, state, 0)
+    assert result["shown"] == [
+        json.loads(describe_position("move", "", [0] * steps, steps)) for steps in range(12)
+    ]
 
 
 def test_playground_download_is_small() -> None:
@@ -88,58 +93,74 @@ def test_playground_download_is_small() -> None:
     )
 
 
-class QuietHandler(SimpleHTTPRequestHandler):
+class PageHandler(SimpleHTTPRequestHandler):
+    """Serves a folder. Below `/without/NAME/`, it serves the same folder without that file."""
+
+    def translate_path(self, path: str) -> str:
+        if match := re.match(r"/without/([^/]+)(/.*)", path):
+            missing, path = match.groups()
+            path += ".missing" * path.endswith(f"/{missing}")
+        return super().translate_path(path)
+
     def log_message(self, *arguments: Any) -> None:
         pass
 
 
-@pytest.fixture(name="address")
-def page_server_address_fixture(request) -> Iterator[str]:
-    folder = getattr(request, "param", PLAY)
-    with ThreadingHTTPServer(
-        ("127.0.0.1", 0), partial(QuietHandler, directory=str(folder))
-    ) as server:
+def run_scenarios(folder: Path, files: Sequence[str], data: Any) -> dict[str, str]:
+    """Serve a folder, run these files' scenarios in one browser, and return each one's error."""
+    handler = partial(PageHandler, directory=str(folder))
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         serving = threading.Thread(target=server.serve_forever)
         serving.start()
-        yield f"http://127.0.0.1:{server.server_port}/"
-        server.shutdown()
-        serving.join()
+        try:
+            address = f"http://127.0.0.1:{server.server_port}/"
+            chromium = str(shutil.which("chromium"))
+            return run_nodejs_script("run.mjs", chromium, address, *files, data=data)
+        finally:
+            server.shutdown()
+            serving.join()
 
 
-@pytest.mark.processes
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
-def test_playground_can_step_share_state_by_url_and_find_a_violation(address: str) -> None:
-    result = run_nodejs_script("page.mjs", address, str(shutil.which("chromium")))
-    assert result["errors"] == []
-    assert len(result["story"]) == 5
-    assert result["again"] == result["story"]
-    assert "MOVE-2: the former owner is FREEING, not RETIRING" in result["broken"]
-    assert result["verdict"].startswith("5 steps to the violation")
-    assert len(result["way"]) == 4
-    assert not result["too_wide"]
-    stale, fenced, unfinished = result["lock"]
-    assert "  5  a writes: tokens={}, written=[2, 1]\nSAFETY: no_stale_write" in stale
-    assert fenced.startswith("FINE: no violation in all")
-    assert "cannot load lock.py: SyntaxError" in unfinished
+def name_scenario(scenario: str) -> str:
+    return re.sub(r"\W+", "_", scenario)
 
 
-@pytest.mark.processes
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
-@pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
-@pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
-def test_site_renders_diagrams_and_lesson_answers_offline(address):
-    pages = ["docs/architecture", "specs/lifecycle"]
+def list_scenarios(files: Sequence[str]) -> list[str]:
+    text = "".join((HERE / "play" / file).read_text(encoding="utf-8") for file in files)
+    return re.findall(r'^  async "(.+)"\(', text, re.MULTILINE)
+
+
+@pytest.fixture(name="playground_errors", scope="module")
+def playground_errors_fixture(tmp_path_factory) -> dict[str, str]:
+    folder = tmp_path_factory.mktemp("editor")
+    programs = {
+        title: {"code": code, "name": name, **run_check_command(folder, code, name)}
+        for title, (name, code) in PROGRAMS.items()
+    }
+    return run_scenarios(PLAY, PLAYGROUND_FILES, programs)
+
+
+@pytest.fixture(name="site_errors", scope="module")
+def site_errors_fixture() -> dict[str, str]:
+    pages = ["README", "docs/architecture", "specs/lifecycle"]
     pages += [f"docs/learn/{lesson.name}" for lesson in LESSONS]
-    seen = run_nodejs_script("site.mjs", address, str(shutil.which("chromium")), *pages)
-    assert seen["errors"] == []
-    assert seen["diagrams"] == {
-        page: (ROOT / f"{page}.md").read_text().count("```mermaid") for page in pages
+    diagrams = {
+        page.replace("README", "index"): (ROOT / f"{page}.md").read_text().count("```mermaid")
+        for page in pages
     }
-    assert seen["search"] == {
-        "how do I rotate keys": "#rotate-a-key",
-        "k8s": "#kubernetes",
-        "replication": "#replication-and-migration",
-        "sytemd": "#systemd",
-    }
-    assert "deferred" in seen["answer"]
-    assert not {"`", "*"} & set(seen["answer"])
+    return run_scenarios(SITE, SITE_FILES, diagrams)
+
+
+@needs_chromium
+@pytest.mark.processes
+@pytest.mark.parametrize("scenario", list_scenarios(PLAYGROUND_FILES), ids=name_scenario)
+def test_playground_in_a_browser(playground_errors, scenario) -> None:
+    assert not playground_errors[scenario], playground_errors[scenario]
+
+
+@needs_chromium
+@pytest.mark.processes
+@pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
+@pytest.mark.parametrize("scenario", list_scenarios(SITE_FILES), ids=name_scenario)
+def test_site_in_a_browser(site_errors, scenario) -> None:
+    assert not site_errors[scenario], site_errors[scenario]

@@ -27,6 +27,7 @@ from pinfold.verify.checker.world_file import worlds_folder
 from pinfold.verify.course import lessons
 from pinfold.verify.course.lessons import LESSONS, package_folder
 from pinfold.verify.lifecycle import build_lifecycle_machine
+from pinfold.verify.playground import editor
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
 
@@ -136,8 +137,7 @@ def test_lock_of_lesson_8_fails_as_shown_until_it_is_fenced(folder, capsys):
 def test_lesson_8_has_one_verdict(folder, capsys, monkeypatch, condition, verdict):
     repair = f"return client in self.tokens and {condition}\n"
     source = read_blocks("8_lock.md", "python")[0].replace(LESSONS[8].wrong, repair)
-    playground = runpy.run_path(str(PAGES / "play" / "play.py"))
-    assert verdict in playground["check_source"](source)  # which writes lock.py
+    assert verdict in editor.check_source(source, lambda progress: None)  # which writes lock.py
     main(["check", "lock.py:machine"])
     assert verdict in capsys.readouterr().out
     monkeypatch.setattr(lessons, "LOCK", "lock.py:machine")

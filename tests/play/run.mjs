@@ -1,0 +1,40 @@
+// Runs the scenarios of some files in one headless Chromium, and prints each one's error, or "", as JSON.
+// Usage: node run.mjs CHROMIUM ADDRESS FILE... < DATA.json
+// A file exports `scenarios`, which share one tab, and `setUp`, which runs before the first of them.
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import playwright from "../../build/play/node_modules/playwright-core/index.js";
+
+const [chromium, address, ...files] = process.argv.slice(2);
+const data = JSON.parse(readFileSync(0, "utf8"));
+const quiet = ["--disable-gpu", "--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"];
+const browser = await playwright.chromium.launch({ executablePath: chromium, args: quiet });
+const results = {};
+try {
+  for (const file of files) {
+    const { setUp, scenarios } = await import(`./${file}`);
+    const context = await browser.newContext({ viewport: { width: 1280, height: 800 } });
+    context.setDefaultTimeout(90_000);
+    const errors = [];
+    context.on("weberror", (error) => errors.push(error.error().message));
+    await context.route((url) => url.protocol !== "file:" && !url.href.startsWith(address), (route) => {
+      errors.push(`external request: ${route.request().url()}`);
+      return route.abort();
+    });
+    const tools = { page: await context.newPage(), context, address, data };
+    await setUp(tools);
+    for (const [name, scenario] of Object.entries(scenarios)) {
+      try {
+        await scenario(tools);
+        assert.deepEqual(errors.splice(0), []);
+        results[name] = "";
+      } catch (error) {
+        results[name] = error.stack;
+      }
+    }
+    await context.close();
+  }
+} finally {
+  await browser.close();
+}
+console.log(JSON.stringify(results));
