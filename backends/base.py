@@ -44,7 +44,7 @@ class StoreMissing(StoreError):
 
 class StoreForeign(StoreError):
     """The path holds unrelated files, another program's database, or the metadata store of another
-    shard or directory. Nothing was written.
+    directory. Nothing was written.
     """
 
     exit_code = 2
@@ -162,6 +162,10 @@ class StoreIdentity:
     owner: str = ""
     format: int = STORE_FORMAT
     medium: str = ""
+
+    def is_owned_by(self, owner: str, shard: int | None) -> bool:
+        """Compare the owners without the shard's number, with which a directory's name ends."""
+        return self.owner.removesuffix(f"/{self.shard}") == owner.removesuffix(f"/{shard or 0}")
 
 
 class MetadataStore(ABC):

@@ -52,7 +52,6 @@ if TYPE_CHECKING:
         "SessionEnded",
         "SequenceConflict",
         "TooLarge",
-        "WrongShard",
         "BadRequest",
         "Forbidden",
         "AlreadyDone",
@@ -121,7 +120,6 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
         True, _NEVER, 5, "this sequence number was already used for another command"
     ),
     "TooLarge": ReasonInfo(True, _NEVER, 2, "the request exceeds a size limit"),
-    "WrongShard": ReasonInfo(True, _NEVER, 5, "the group or session belongs to another shard"),
     "BadRequest": ReasonInfo(True, _NEVER, 2, "the request is invalid"),
     "Forbidden": ReasonInfo(True, _NEVER, 1, "the caller's access key does not permit this"),
     # Pins and refs

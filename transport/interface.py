@@ -9,7 +9,6 @@ from attrs import define
 
 from pinfold.core.ids import Peer
 from pinfold.transport.base import Limits, PolledWire, SharedMappings
-from pinfold.transport.releases import RELEASE, Release
 
 if TYPE_CHECKING:
     from socket import socket
@@ -83,10 +82,6 @@ class Transport(PolledWire):
     def streams(self) -> StreamSource | None:
         """Without streams, blocks travel in messages."""
         return None
-
-    def find_release(self, client: str) -> Release:
-        """Return the release that a client has named. Without handshakes, it counts as this one."""
-        return RELEASE
 
     def leave_cluster(self) -> bool:
         """Forget the cluster so that another can be joined, and return whether that is possible."""

@@ -118,10 +118,9 @@ class EtcdStore(MetadataStore):
             )
             view = etcd.read_prefix_snapshot(CONTROL)
         identity = self._identity = self._read_identity(view, copied)
-        if owner not in (None, identity.owner) or shard not in (None, identity.shard):
+        if owner is not None and not identity.is_owned_by(owner, shard):
             raise StoreForeign(
-                f"the store {etcd.name} belongs to {identity.owner!r}, shard {identity.shard}; use "
-                "another etcd.prefix"
+                f"the store {etcd.name} belongs to {identity.owner!r}; use another etcd.prefix"
             )
         self._record_progress(view, etcd.progress)
         self._id_revision = view[ID].mod_revision

@@ -78,8 +78,8 @@ A copied file has a different inode, and a backup records none.
 class LmdbStore(MetadataStore):
     """A metadata store in an LMDB file in the folder `path`.
 
-    - `owner`, `shard`: the identity that an existing store must have and a new store gets. None
-      accepts any.
+    - `owner`: the owner that an existing store must have and a new store gets. None accepts any.
+    - `shard`: the `StoreIdentity.shard` of a new store. An existing one keeps its own.
     - `create`: create the store if it does not exist.
     - `readonly`: open the store without writing or taking the writer lock, even while its writer
       runs.

@@ -224,12 +224,8 @@ def decode_identity(body: bytes | None, path: Path) -> StoreIdentity:
 def check_identity(
     identity: StoreIdentity, path: Path, *, owner: str | None, shard: int | None
 ) -> None:
-    """Raise StoreForeign unless the store has the expected owner and shard. None accepts any."""
-    if owner is not None and identity.owner != owner:
+    """Raise StoreForeign unless the store has the expected owner. None accepts any."""
+    if owner is not None and not identity.is_owned_by(owner, shard):
         raise StoreForeign(
             f"the store in {path} belongs to {identity.owner or 'an unnamed owner'}, not to {owner}"
-        )
-    if shard is not None and identity.shard != shard:
-        raise StoreForeign(
-            f"the store in {path} belongs to shard {identity.shard}, not to shard {shard}"
         )

@@ -1,4 +1,4 @@
-"""The directory state machine: one shard's metadata, including ownership, holds and migrations.
+"""The directory state machine: a cluster's metadata, including ownership, holds and migrations.
 
 `machine` dispatches each event, `timers` acts on deadlines, and `invariants` checks the result.
 Each of the following imports only those after it:

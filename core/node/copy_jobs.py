@@ -54,7 +54,7 @@ def start_copy(ctx: StepContext, body: Reserve | Fetch, tier: Tier | None) -> No
     place = None if tier is None else ctx.allocate_instance(body.copy, body.spec, tier)
     if tier is not None and tier is not body.tier:
         # Report the actual tier: prefetching and the handling of a failed disk depend on it.
-        ctx.queue_report_to_directory(TierChanged(body.copy, tier), body.copy.shard)
+        ctx.queue_report_to_directory(TierChanged(body.copy, tier))
     if place is None:
         _reject_order(ctx, body, Reason.NO_SPACE)
     elif isinstance(body, Reserve):
@@ -124,7 +124,7 @@ def on_spill(ctx: StepContext, _order: Order, body: Spill) -> None:
         _queue_job(ctx, body)
     else:
         _record_failed_spill(ctx, body.copy, Reason.FAILED)
-        ctx.queue_report_to_directory(CopyFailed(body.copy, Reason.FAILED), body.copy.shard)
+        ctx.queue_report_to_directory(CopyFailed(body.copy, Reason.FAILED))
 
 
 def _start_spill(ctx: StepContext, body: Spill, job: CopyJob) -> None:
@@ -143,7 +143,7 @@ def _start_spill(ctx: StepContext, body: Spill, job: CopyJob) -> None:
         reason = Reason.CORRUPT
     if place is None or reason:
         _record_failed_spill(ctx, body.copy, reason)
-        ctx.queue_report_to_directory(CopyFailed(body.copy, reason), body.copy.shard)
+        ctx.queue_report_to_directory(CopyFailed(body.copy, reason))
         return
     target = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.FILLING)
     ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (target,), store=body.store))
@@ -161,7 +161,7 @@ def resend_result_if_order_is_duplicate(ctx: StepContext, copy_id: CopyId) -> bo
     failed = ctx.state.failed_spills.get(copy_id)
     copy = ctx.state.copies.get(copy_id)
     if failed is not None:
-        ctx.queue_report_to_directory(CopyFailed(copy_id, failed), copy_id.shard)
+        ctx.queue_report_to_directory(CopyFailed(copy_id, failed))
     elif copy is not None:
         resend_write_or_transfer_result(ctx, copy)
     return failed is not None or copy is not None
@@ -173,19 +173,17 @@ def resend_write_or_transfer_result(ctx: StepContext, copy: Copy) -> None:
     A completed write is reported as `Sealed`, and a completed copy job as `CopyDone`.
     """
     if copy.failed:
-        ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed), copy.id.shard)
+        ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed))
     elif copy.condition is Condition.VERIFIED:
         done = Sealed(copy.id, copy.manifest) if copy.writer else CopyDone(copy.id, copy.manifest)
-        ctx.queue_report_to_directory(done, copy.id.shard)
+        ctx.queue_report_to_directory(done)
 
 
 def is_at_copy_limit(ctx: StepContext) -> bool:
     """Compare `copies_max` with the local copies, as the directory does. Spills do not count."""
     state = ctx.state
     limit = ctx.config.copies_max
-    return len(state.copies) >= limit and limit <= sum(
-        len(ids) for sublists in state.sorted_ids.values() for ids in sublists
-    )
+    return len(state.copies) >= limit and limit <= sum(map(len, state.sorted_ids))
 
 
 def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> None:
@@ -194,7 +192,7 @@ def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> No
     The failure is remembered as a copy without instances until `Free` arrives. A resent order must
     not succeed after the directory may have received the failure.
     """
-    ctx.queue_report_to_directory(CopyFailed(body.copy, reason), body.copy.shard)
+    ctx.queue_report_to_directory(CopyFailed(body.copy, reason))
     if body.copy in ctx.state.copies or not is_at_copy_limit(ctx):
         ctx.set_copy_record(Copy(body.copy, body.spec, Condition.RESERVED, (), failed=reason))
 
@@ -211,7 +209,7 @@ def fail_copy_job(ctx: StepContext, copy_id: CopyId, reason: Reason) -> None:
         return
     ctx.state.fetch_tokens.pop(job.token, None)
     copy = ctx.set_copy_record(evolve(ctx.state.copies[copy_id], failed=reason))
-    ctx.queue_report_to_directory(CopyFailed(copy_id, reason), copy_id.shard)
+    ctx.queue_report_to_directory(CopyFailed(copy_id, reason))
     if copy.store:
         _record_failed_spill(ctx, copy_id, reason)
         start_freeing(ctx, copy, free_ordered=False)
@@ -229,7 +227,7 @@ def _record_failed_spill(ctx: StepContext, copy_id: CopyId, reason: Reason) -> N
 def _complete_copy_job(ctx: StepContext, job: CopyJob) -> None:
     del ctx.state.jobs[job.copy]
     ctx.state.fetch_tokens.pop(job.token, None)
-    ctx.queue_report_to_directory(CopyDone(job.copy, job.manifest), job.copy.shard)
+    ctx.queue_report_to_directory(CopyDone(job.copy, job.manifest))
 
 
 def on_shared_store_copy_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:

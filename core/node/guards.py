@@ -125,7 +125,7 @@ def on_acquire_guard(ctx: StepContext, request: Acquire) -> None:
         state.guard_by_token[(request.client, request.token)] = guard_id
         ctx.adjust_access_guard_count(copy.id, tier, 1)
         if guard.is_view:
-            ctx.report_views_soon(copy.id.shard)
+            ctx.report_views_soon()
         if request.write and not request.announces:
             ctx.set_copy_record(evolve(state.copies[copy.id], mapped=True))
         _reply_guard_granted(ctx, guard)
@@ -155,7 +155,7 @@ def release_guard(ctx: StepContext, guard: Guard) -> None:
     del ctx.state.guard_by_token[(guard.client, guard.token)]
     ctx.adjust_access_guard_count(guard.copy, guard.tier, -1)
     if guard.is_view:
-        ctx.report_views_soon(guard.copy.shard)
+        ctx.report_views_soon()
     release_retired_instances_not_in_use(ctx, guard.copy)
 
 
@@ -171,28 +171,21 @@ def on_guard_holder_gone(ctx: StepContext, event: ProcessExited | RegistrationWi
 
 
 def on_peer_gone(ctx: StepContext, event: PeerGone) -> None:
-    """Release the guards of a peer node whose registration has ended.
-
-    Incarnations are numbered per shard, so only guards on that shard's copies are released.
-    """
+    """Release the guards of a peer node whose registration has ended."""
     owner = f"peer:{event.node}/{event.incarnation}"
-    gone = [
-        guard
-        for guard in ctx.state.guards.values()
-        if guard.owner == owner and guard.copy.shard == event.shard
-    ]
+    gone = [guard for guard in ctx.state.guards.values() if guard.owner == owner]
     for guard in gone:
         release_guard(ctx, guard)
     ctx.no_op = not gone
 
 
-def list_peers_reading_copies(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
-    """Return the distinct `(node, incarnation)` of the peers that guard copies of `shard`."""
+def list_peers_reading_copies(state: NodeState) -> tuple[tuple[NodeName, int], ...]:
+    """Return the distinct `(node, incarnation)` of the peers that guard copies."""
     peers: dict[tuple[NodeName, int], None] = {}
     for guard in state.guards.values():
         kind, _, peer = guard.owner.partition(":")
         name, _, incarnation = peer.rpartition("/")
-        if kind == "peer" and guard.copy.shard == shard and incarnation.isdecimal():
+        if kind == "peer" and incarnation.isdecimal():
             peers[NodeName(name), int(incarnation)] = None
     return tuple(peers)
 
@@ -205,20 +198,19 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
     return None
 
 
-def list_viewed_copies(state: NodeState, shard: int) -> tuple[CopyId, ...]:
-    viewed = {guard.copy: None for guard in state.guards.values() if guard.is_view}
-    return tuple([copy for copy in viewed if copy.shard == shard])
+def list_viewed_copies(state: NodeState) -> tuple[CopyId, ...]:
+    return tuple({guard.copy: None for guard in state.guards.values() if guard.is_view})
 
 
-def count_stalled_slots(state: NodeState, shard: int) -> int:
-    """Return the slots of a shard's copies whose `Free` waits for a writer or a host's view, or for
-    a write to a tier that refuses writes.
+def count_stalled_slots(state: NodeState) -> int:
+    """Return the slots of the copies whose `Free` waits for a writer or a host's view, or for a
+    write to a tier that refuses writes.
     """
     held = {g.copy: state.copies[g.copy] for g in state.guards.values() if g.write or g.stay}
     for op in state.ops.values():
         if op.kind is OpKind.CLONE and op.tier in state.unwritable_tiers:
             held[op.copy] = state.copies[op.copy]
-    return sum([c.spec.slots for c in held.values() if c.free_ordered and c.id.shard == shard])
+    return sum([c.spec.slots for c in held.values() if c.free_ordered])
 
 
 def is_copy_locked_in_its_tier(state: NodeState, copy: CopyId) -> bool:

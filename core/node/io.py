@@ -246,7 +246,7 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
     copy = ctx.state.copies.get(request.copy)
     if copy is not None and copy.condition is Condition.VERIFIED and not copy.store:
         if copy.manifest == request.manifest:
-            ctx.queue_report_to_directory(Sealed(copy.id, copy.manifest), copy.id.shard)
+            ctx.queue_report_to_directory(Sealed(copy.id, copy.manifest))
             ctx.reply(
                 request.client, WriteEnded(ctx.config.name, request.token, copy.id, copy.manifest)
             )
@@ -358,7 +358,7 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
     pending_seal = copy.pending_seal
     if pending_seal is not None and event.manifest == pending_seal.manifest:
         mark_verified(ctx, copy, event.manifest)
-        ctx.queue_report_to_directory(Sealed(copy.id, event.manifest), copy.id.shard)
+        ctx.queue_report_to_directory(Sealed(copy.id, event.manifest))
         response = WriteEnded(ctx.config.name, pending_seal.token, copy.id, event.manifest)
         ctx.reply(pending_seal.client, response, copy.id)
     elif pending_seal is not None:
@@ -413,7 +413,7 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
     copy = ctx.set_copy_record(
         evolve(copy, pending_seal=None, failed=copy.failed or Reason.CANCELLED)
     )
-    ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed), copy.id.shard)
+    ctx.queue_report_to_directory(CopyFailed(copy.id, copy.failed))
     ctx.reply(request.client, WriteAborted(ctx.config.name, request.token, copy.id), copy.id)
 
 
@@ -603,18 +603,16 @@ def scrub_next_copy(ctx: StepContext) -> None:
     state = ctx.state
     config = ctx.config
     if config.scrub_ms and state.scrub_at <= ctx.now:
-        if state.scrub_at:
-            for shard in state.sorted_ids:
-                state.scrub_passes.setdefault(shard, get_id_range(state, shard))
+        if state.scrub_at and state.scrub_pass is None:
+            state.scrub_pass = get_id_range(state)
         state.scrub_at = ctx.now + config.scrub_ms
-    if state.scrub_passes and len(state.scrub_queue) < SCRUB_BATCH:
-        shard, ids = state.scrub_passes.popitem()
-        batch = list_copies_in_range(state, ids, SCRUB_BATCH)
-        if len(batch) == SCRUB_BATCH:
-            state.scrub_passes[shard] = batch[-1].id, ids[1]
+    if state.scrub_pass and len(state.scrub_queue) < SCRUB_BATCH:
+        _, last = state.scrub_pass
+        batch = list_copies_in_range(state, state.scrub_pass, SCRUB_BATCH)
+        state.scrub_pass = (batch[-1].id, last) if len(batch) == SCRUB_BATCH else None
         for tier in state.spares:
             state.scrub_queue |= {each.id: True for each in batch if each.id in state.lru[tier]}
-    if not (state.scrub_queue or state.scrub_passes) or state.scrub_read_at > ctx.now:
+    if not (state.scrub_queue or state.scrub_pass) or state.scrub_read_at > ctx.now:
         return
     state.scrub_read_at = ctx.now + config.read_back_ms
     if any(op.kind is OpKind.LOAD and not op.client for op in state.ops.values()):

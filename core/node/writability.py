@@ -35,7 +35,7 @@ def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
     for copy in dict.fromkeys(waiting):
         report_if_only_file_is_left(ctx, copy)
     if state.queued_releases:  # too many for one step, so an inventory reports their tiers
-        ctx.inventories_due = dict.fromkeys(state.links)
+        ctx.request_inventory()
 
 
 def _retry_releases_soon(ctx: StepContext) -> None:

@@ -1,6 +1,6 @@
 """Structured logging to stderr, with one event per line.
 
-    log = make_log("directory", level="info", form="json", shard=0)
+    log = make_log("directory", level="info", form="json", cell="a")
     log.info("node lease expired", node="n1", epoch=7)
 
     {"time": "2026-01-31T12:00:00.123Z", "level": "info", "process": "directory",

@@ -372,7 +372,7 @@ class StepGenerator:
                         world, node_number, requests.Let(client_name(1), "let", guards[-1].guard)
                     ),
                 )
-        link = state.links[0]
+        link = state.link
         if link.registered:
             node = world.directory.state.nodes[node_name(node_number)]
             current = node.alive and node.incarnation == link.incarnation
@@ -383,7 +383,7 @@ class StepGenerator:
                 yield (
                     "TellInventory",
                     self._step_node(
-                        world, node_number, Tick(), lambda x: x.links.update({0: due}), "tell"
+                        world, node_number, Tick(), lambda x: setattr(x, "link", due), "tell"
                     ),
                 )
 
@@ -393,7 +393,7 @@ class StepGenerator:
         Delayed heartbeats are omitted, because they carry nothing that a current one does not.
         """
         node = world.nodes[node_number - 1].copy()
-        node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
+        node.state.link = evolve(node.state.link, heartbeat_at=NOW)
         heartbeats = [
             send.message
             for send in node.step(Tick(), NOW).send
@@ -507,7 +507,7 @@ def is_inventory_request_current(state: NodeState, request: orders.HeartbeatSeen
 
     Only a current request counts against the model's limit on inventories.
     """
-    return request.incarnation == state.links[0].incarnation and request.term >= state.links[0].term
+    return request.incarnation == state.link.incarnation and request.term >= state.link.term
 
 
 def expire_copy_timer(state: DirectoryState, copy: CopyId) -> None:

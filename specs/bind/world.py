@@ -230,7 +230,7 @@ class Projection:
 
     def _project_node(self, world: World, node_number: int) -> Any:
         state = world.nodes[node_number - 1].state
-        link = state.links[0]
+        link = state.link
         incarnations = world.incarnations[node_number - 1]
         held = [
             state.copies.get(world.copy_ids[c - 1]) if c <= len(world.copy_ids) else None

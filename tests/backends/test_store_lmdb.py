@@ -207,11 +207,12 @@ def test_absent_store_raises_store_missing(tmp_path: Path) -> None:
     assert os.listdir(tmp_path / "s") == []
 
 
-def test_store_of_other_owner_or_shard_is_refused(store_folder: Path) -> None:
+def test_store_of_other_owner_is_refused(store_folder: Path) -> None:
     assert "belongs to directory/0, not to directory/1" in str(
         expect_open_error(store_folder, StoreForeign, owner="directory/1")
     )
-    assert "shard 2, not to shard 1" in str(expect_open_error(store_folder, StoreForeign, shard=1))
+    with LmdbStore(store_folder, KIT_SCHEMA, shard=1) as store:
+        assert store.identity.shard == 2
     LmdbStore(store_folder, KIT_SCHEMA, owner="directory/0", shard=2).close()
 
 

@@ -137,7 +137,7 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
         run_endpoints_until_condition(
             directory, node, until=lambda: created.copy in node.machine.state.copies
         )
-        assert node.machine.state.links[0].number > directory.dropped[0].number
+        assert node.machine.state.link.number > directory.dropped[0].number
 
 
 def is_node_ready(directory: Endpoint, name: str = "n1") -> bool:

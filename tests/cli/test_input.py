@@ -71,9 +71,10 @@ def test_invalid_setting_error_names_the_cause(path, text, cause):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_config_file_saved_on_windows_loads(tmp_path, encoding):
     (file := tmp_path / "a.toml").write_text(
-        '[Directory]\r\nQuotas = "é = 1Mi"\r\nshards = "2"\r\n', encoding
+        '[Directory]\r\nQuotas = "é = 1Mi"\r\nCheck-All-Every = "2"\r\n', encoding
     )
-    assert load(file=file).settings.directory_config().quotas == (("é", 128),)
+    config = load(file=file).settings.directory_config()
+    assert (config.quotas, config.check_all_every) == ((("é", 256),), 2)
 
 
 def test_toml_syntax_error_shows_invisible_characters(tmp_path):

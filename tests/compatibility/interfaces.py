@@ -26,10 +26,10 @@ OWN_TREE = Path(pinfold.__file__).parents[1]
 PUBLIC_MODULES = (
     *("pinfold", "pinfold.embedded", "pinfold.testing", "pinfold.engines.chunks"),
     *(f"pinfold.core.{name}" for name in ("answers", "commands", "errors", "ids")),
-    *(f"pinfold.backends.{name}" for name in ("base", "lmdb", "memory")),
-    *(f"pinfold.backends.{name}" for name in ("tier", "dram", "ssd", "remote")),
+    *(f"pinfold.backends.{name}" for name in ("base", "metadata.lmdb", "metadata.memory")),
+    *(f"pinfold.backends.{name}" for name in ("tier", "tiers.dram", "tiers.ssd", "tiers.remote")),
 )
-"""Their classes and exports are public even in a release without a reference."""
+"""Their classes and exports are public in release 0.11, whether or not its reference lists them."""
 
 
 def list_public_names():

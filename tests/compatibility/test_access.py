@@ -8,7 +8,7 @@ import pinfold
 from pinfold.processes.probe import find_free_port
 from tests.compatibility.releases import (
     ROOT,
-    for_releases_since,
+    for_last_release,
     run_python,
     run_server,
     start_python,
@@ -40,7 +40,7 @@ def read_as(role):
             return failed.refusal.reason
 
 
-@for_releases_since("0.11")
+@for_last_release
 def test_site_with_a_revoked_key_rolls_back(old, cli):
     create_site(old)
     shutil.copy("site/allowed", "older")
@@ -58,7 +58,7 @@ def test_site_with_a_revoked_key_rolls_back(old, cli):
         assert read_as("client-chat") == "Forbidden"
 
 
-@for_releases_since("0.11")
+@for_last_release
 @pytest.mark.parametrize("is_directory_old", [True, False])
 def test_revocation_works_during_an_upgrade(old, cli, is_directory_old):
     create_site(old)
@@ -69,7 +69,7 @@ def test_revocation_works_during_an_upgrade(old, cli, is_directory_old):
     assert ("node n1 has an earlier release" in result.err) is not is_directory_old
 
 
-@for_releases_since("0.11")
+@for_last_release
 def test_earlier_directory_confirms_only_an_equal_allowlist(old, cli, monkeypatch):
     monkeypatch.setattr("pinfold.cli.revocation.SETTLE_MS", 0)
     create_site(old)
@@ -78,7 +78,7 @@ def test_earlier_directory_confirms_only_an_equal_allowlist(old, cli, monkeypatc
         assert "has another allowlist" in cli(*REMOVE, code=1).err
 
 
-@for_releases_since("0.11")
+@for_last_release
 def test_data_that_had_keys_needs_them_after_the_upgrade(old, cli):
     start = "up", "--nodes=1", *SIZES, "--data=data"
     with run_server(old, *start, "--keys"):

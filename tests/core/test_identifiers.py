@@ -5,8 +5,10 @@ from enum import Enum
 from hashlib import blake2b
 
 import pytest
+from attrs import evolve
 
 from pinfold.core import errors, ids
+from pinfold.core.directory.recovery import restoration
 from pinfold.core.errors import InvariantViolation, Refusal, RefusalError, WorldError
 from pinfold.core.ids import CopyId, HoldId, Key, Layout, Reason, State, Tier, in_cell
 
@@ -119,14 +121,8 @@ def test_manifest_hashes_the_algorithm_sizes_and_checksums():
         assert ids.manifest_hash(algorithm, (1, 2), (3, 4)) == digest.digest()
 
 
-@pytest.mark.parametrize(("first", "shard"), [(0, 0), (0x5555, 0), (0x5556, 1), (0xFFFF, 2)])
-def test_shards_are_equal_ranges_of_the_first_two_bytes(first, shard):
-    assert ids.shard_of(first.to_bytes(2) + b"\xff" * 14, 3) == shard
-
-
 def test_session_id_holds_a_shard_and_51_bits_of_revision():
     assert ids.session_id(3, 2**51 - 1) == 4 * 2**51 - 1
-    assert [ids.shard_of_session(4 * 2**51 + step) for step in (-1, 0)] == [3, 4]
     with pytest.raises(InvariantViolation, match=r"^EPOCH-1"):
         ids.session_id(0, 2**51)
 
@@ -183,3 +179,17 @@ def test_exception_keeps_its_text_and_attributes_when_copied(make_error, text, a
     for each in (error, deepcopy(error)):
         assert (type(each), str(each)) == (type(error), text)
         assert {name: getattr(each, name) for name in attributes} == attributes
+
+
+def test_groups_of_a_chain_share_their_first_two_bytes():
+    first = Key("tenant", "llama", "1", Layout(), "first", 4)
+    later = [evolve(first, prefix=str(n), root="first", model=f"m{n}") for n in range(50)]
+    groups = {ids.group_id(key) for key in (first, *later)}
+    assert (len(groups), len({group[:2] for group in groups})) == (51, 1)
+    assert evolve(first, root="first") == first
+
+
+def test_revisions_fit_a_session_id_until_the_clock_is_refused():
+    assert restoration.revision_upper_bound_for_time(2**32 - 1) < 2**51
+    with pytest.raises(WorldError, match="clock"):
+        restoration.revision_upper_bound_for_time(2**32)

@@ -54,7 +54,7 @@ def test_metadata_rebuild_lists_each_copy_at_most_three_times(monkeypatch, group
         queue.extend((send.target, send.message) for send in sent)
     assert (len(directory.state.groups), listed) == (groups, 3 * COPIES - 100)
 
-    request = HeartbeatSeen(0, directory.state.meta.term, node.state.links[0].incarnation, True)
+    request = HeartbeatSeen(0, directory.state.meta.term, node.state.link.incarnation, True)
     assert not node.step(request, registration.INVENTORY_IN_FLIGHT_MS - 1).send
     assert node.step(request, registration.INVENTORY_IN_FLIGHT_MS).send
 

@@ -30,8 +30,6 @@ from pinfold.core.ids import (
     State,
     Tier,
     session_id,
-    shard_of,
-    shard_of_session,
 )
 from pinfold.core.node import allocator
 from pinfold.core.plain import PlainError, pack, unpack
@@ -285,17 +283,10 @@ def check_transition_matches_table_and_is_monotonic(
             assert kept is None or kept.id == copy.id
 
 
-@register_property_with_strategies(
-    first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096)
-)
-def check_group_shard_is_in_range(first: int, second: int, shards: int) -> None:
-    assert 0 <= shard_of(GroupId(bytes((first, second))), shards) < shards
-
-
 @register_property_with_strategies(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
 def check_session_id_encodes_its_shard(shard: int, revision: int) -> None:
     session = session_id(shard, revision)
-    assert (shard_of_session(session), session & 2**51 - 1) == (shard, revision)
+    assert divmod(session, 2**51) == (shard, revision)
     assert session < 2**63
 
 

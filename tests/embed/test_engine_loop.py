@@ -85,7 +85,7 @@ def count_hits(engine, first_token):
 
 def is_node_back(host):
     slow_clock.skip(0.5)  # a new node must outwait the lease of its predecessor
-    return host.endpoints["w1"].driver.machine.state.links[0].incarnation
+    return host.endpoints["w1"].driver.machine.state.link.incarnation
 
 
 @pytest.mark.parametrize("victims", [["w1"], ["directory"], ["w1", "directory"]], ids="+".join)

@@ -123,7 +123,7 @@ def test_wait_for_nodes_ignores_the_registration_of_a_crashed_node() -> None:
                 await asyncio.wait([waiting], timeout=0.05)
                 slow_clock.skip(0.1)  # toward the end of the crashed node's lease
             await waiting
-            assert host.endpoints["w1"].driver.machine.state.links[0].registered
+            assert host.endpoints["w1"].driver.machine.state.link.registered
             with pytest.raises(TimeoutError, match=r"w3.*did not all register"):
                 await cache.wait_for_nodes("w1", "w3", timeout_ms=100)
 

@@ -27,7 +27,7 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory.loop import RESTART_PAUSE_MS, DirectoryLoop, ShardIdentity
+from pinfold.loops.directory.loop import RESTART_PAUSE_MS, ClusterIdentity, DirectoryLoop
 from pinfold.loops.logs import make_log
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
@@ -68,7 +68,7 @@ class DirectoryHarness:
         log = make_log("directory", level="error")
         host = self
         self.loop = DirectoryLoop(
-            config, host, self, self.reopen_store, log, identity=ShardIdentity(cluster="c1")
+            config, host, self, self.reopen_store, log, identity=ClusterIdentity(cluster="c1")
         )  # type: ignore[arg-type]
         self.loop.start(self.store)
 

@@ -61,7 +61,7 @@ class World(SteppedHost):
         elif self.view:
             assert self.view.blocks[0] == DATA, "a view's bytes changed"
         state = self.node.driver.machine.state
-        seen = {c.id: c.condition for c in state.copies.values()}, state.links[0].incarnation
+        seen = {c.id: c.condition for c in state.copies.values()}, state.link.incarnation
         if seen != self.seen:
             if self.changes in self.moments[:1]:
                 self.open()

@@ -94,7 +94,7 @@ def loop_fixture(wire: Any) -> NodeLoop:
     loop = process.make_loop(ProcessHost(), wire, executor)
     loop.step(events.Tick())
     loop._on_message(DIRECTORY, orders.Registered(0, 1, NodeName("n"), process.boot, 5, 1_000))
-    assert loop.machine.state.links[0].registered
+    assert loop.machine.state.link.registered
     loop.run_once()
     wire.clear()
     return loop
@@ -108,11 +108,11 @@ def test_node_accepts_orders_only_from_the_directory(loop: NodeLoop, wire: Recor
         loop._on_message(
             source, orders.Registered(0, 1, NodeName("n"), loop.machine.boot, 6, 1_000)
         )
-    link = loop.machine.state.links[0]
+    link = loop.machine.state.link
     assert (link.number, link.incarnation, loop.machine.state.fenced) == (0, 5, False)
     assert loop.stats.counts["dropped"] == 9
     loop._on_message(DIRECTORY, order)
-    assert loop.machine.state.links[0].number == 1
+    assert loop.machine.state.link.number == 1
 
 
 def test_client_reads_take_priority_over_node_fetches(

@@ -193,10 +193,6 @@ def test_invalid_setting_value_error_describes_the_valid_values(
             {"node.heartbeat": "3s"},
             "node.heartbeat (3s) must be less than directory.node_lease (3s)",
         ),
-        (
-            {"directory.shard": "2", "directory.shards": "2"},
-            "directory.shard (2) must be less than directory.shards (2)",
-        ),
         ({"node.name": "a/b"}, "node.name must be letters"),
         ({"node.dram": "0", "node.ssd": "0"}, "a node needs a tier"),
         ({"node.dram": "1KiB"}, "node.dram (1KiB) is below the minimum of one slot (4096 bytes)"),

@@ -33,21 +33,23 @@ C1, C2, C3, C4, C5 = map(make_copy_id, range(1, 6))
 SPEC = make_spec("g")
 MANIFEST = manifest_of("g")
 SUMS = checksums_of("g")
-TWO_SHARDS = (Peer("directory/0"), Peer("directory/1"))
 
 
 def make_context(**config: Any) -> StepContext:
     """Return a step of an empty node that has accepted order 5 of term 2 as incarnation 3."""
     node_config = make_config(**config)
     ctx = StepContext(make_node_state(node_config), node_config, "b1", NOW)
-    for shard in ctx.state.links:
-        change_link(ctx, shard, term=2, incarnation=3, number=5, registered=True)
-        change_link(ctx, shard, heartbeat_at=NOW + 500, inventory_at=NOW + 9_000)
+    change_link(ctx, term=2, incarnation=3, number=5, registered=True)
+    change_link(ctx, heartbeat_at=NOW + 500, inventory_at=NOW + 9_000)
     return ctx
 
 
-def change_link(ctx: StepContext, shard: int = 0, **fields: Any) -> None:
-    ctx.state.links[shard] = evolve(ctx.state.links[shard], **fields)
+def change_link(ctx: StepContext, **fields: Any) -> None:
+    ctx.state.link = evolve(ctx.state.link, **fields)
+
+
+def starts_inventory(ctx: StepContext) -> bool:
+    return ctx.is_inventory_due and ctx.inventory_to_continue is None
 
 
 def add_copy(
@@ -86,8 +88,7 @@ def make_instance(copy_id: CopyId, first: int = 0, count: int = 2) -> Instance:
 
 def take_outputs(ctx: StepContext) -> list[Any]:
     """Remove and return the step's `Send`s, facts, I/O requests and `Reply`s, in this order."""
-    for link in ctx.state.links.values():
-        ctx.send_queued_reports_to_directory(link)
+    ctx.send_queued_reports_to_directory()
     ready = ctx.build_outputs(None)
     outputs = []
     for send in ready.send:
@@ -100,7 +101,7 @@ def take_outputs(ctx: StepContext) -> list[Any]:
 def handle(ctx: StepContext, event: Any) -> list[Any]:
     """Run only the handler of an event, or of an order's body, and return its outputs."""
     if isinstance(event, orders.Instruction):
-        event = orders.Order(0, 2, 3, ctx.state.links[0].number + 1, event)
+        event = orders.Order(0, 2, 3, ctx.state.link.number + 1, event)
     ctx.no_op = False
     HANDLERS[type(event)](ctx, event)
     return take_outputs(ctx)

@@ -39,7 +39,6 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/directory/recovery/test_reports",
         "core/directory/recovery/test_adoption",
         "core/test_found_by_model",
-        "core/test_sharding",
         "core/directory/handlers/test_tenant_isolation",
         "core/directory/handlers/test_purging",
         "core/directory/handlers/test_runs",

@@ -21,6 +21,6 @@ def make_linked(link, **config):
 
 
 def check_link_change(ctx, event, outputs, **fields):
-    expected = evolve(ctx.state.links[0], **fields)
-    assert (handle(ctx, event), ctx.state.links[0]) == (outputs, expected)
+    expected = evolve(ctx.state.link, **fields)
+    assert (handle(ctx, event), ctx.state.link) == (outputs, expected)
     assert (ctx.no_op, ctx.state.fenced) == (False, False)

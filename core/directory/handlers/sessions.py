@@ -25,7 +25,7 @@ from pinfold.core.directory.records.indexes import remove_nested_item
 from pinfold.core.directory.state import DirectoryState, Session
 from pinfold.core.effects import Reply
 from pinfold.core.errors import Refusal
-from pinfold.core.ids import Peer, Reason, SessionId, session_id, shard_of_session
+from pinfold.core.ids import Peer, Reason, SessionId, session_id
 
 
 def send_response(ctx: StepContext, client: Peer, token: str, response: QueryAnswer) -> None:
@@ -138,17 +138,7 @@ def find_client_session(ctx: StepContext, client: Peer, sid: SessionId) -> Sessi
     return session if session is not None and session.client == client else None
 
 
-def _refuse_unknown_session(ctx: StepContext, sid: SessionId) -> Refusal:
-    """Return the refusal for a request in a session that the client does not have on this shard.
-
-    Only the shard that opened a session knows whether it has ended.
-    """
-    if shard_of_session(sid) != ctx.state.meta.shard:
-        return Refusal(
-            "WrongShard",
-            f"session {sid} belongs to shard {shard_of_session(sid)}",
-            check="own_shard",
-        )
+def _refuse_unknown_session() -> Refusal:
     return Refusal("SessionEnded", "", check="session_live")
 
 
@@ -159,7 +149,7 @@ def on_keep_alive(ctx: StepContext, event: KeepAlive) -> None:
             ctx,
             event.client,
             event.token,
-            Refused(_refuse_unknown_session(ctx, event.session), ctx.revision),
+            Refused(_refuse_unknown_session(), ctx.revision),
         )
         return
     leases.renew_session_lease(ctx, session.id)
@@ -178,14 +168,6 @@ def on_close_session(ctx: StepContext, event: CloseSession) -> None:
     `everything` is set.
     """
     session = find_client_session(ctx, event.client, event.session)
-    if session is None and _refuse_unknown_session(ctx, event.session).reason == "WrongShard":
-        send_response(
-            ctx,
-            event.client,
-            event.token,
-            Refused(_refuse_unknown_session(ctx, event.session), ctx.revision),
-        )
-        return
     released = 0
     if session is not None:
         if len(ctx.state.named.get(session.name, ())) > 1:
@@ -240,7 +222,7 @@ def check_sequence(ctx: StepContext, command: Command) -> Refusal | Answered | N
     state = ctx.state
     sid = command.session
     if find_client_session(ctx, command.client, sid) is None:
-        return _refuse_unknown_session(ctx, sid)
+        return _refuse_unknown_session()
     leases.renew_session_lease(ctx, sid)
     applied, _ = state.progress[sid]
     sequence = command.sequence

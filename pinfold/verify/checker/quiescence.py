@@ -88,7 +88,7 @@ def _find_pending_at_node(
             return f"the failure of {name} is undetected"
         return f"{name} is down and has copies" if listed else ""
     node = model.machine.state
-    link = node.links[0]
+    link = node.link
     if (
         record is None
         or not record.alive
@@ -130,7 +130,7 @@ def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
     if model.machine is None:
         return False
     node = model.machine.state
-    link = node.links[0]
+    link = node.link
     name = model.machine.config.name
     record = state.nodes.get(name)
     if (
@@ -190,7 +190,7 @@ def find_needed_store_repair(
         # Only a node that runs in the recorded incarnation accepts orders.
         if (
             not machine
-            or machine.state.links[0].incarnation != state.nodes[machine.config.name].incarnation
+            or machine.state.link.incarnation != state.nodes[machine.config.name].incarnation
         ):
             continue
         in_flight = machine.state.copies

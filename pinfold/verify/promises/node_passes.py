@@ -69,7 +69,7 @@ def check_inventory_parts_follow_each_other(step: NodeStep) -> None:
 def check_scrub_timers_run(step: NodeStep) -> None:
     """TIME-1: a scrub that is due schedules the next, and a tick leaves none of it overdue."""
     state = step.after
-    if state.scrub_queue or state.scrub_passes:
+    if state.scrub_queue or state.scrub_pass:
         require(state.scrub_read_at > step.now, "TIME-1", "a scrub's read is overdue")
     if step.config.scrub_ms and step.before.scrub_at <= step.now:
         require(state.scrub_at == step.now + step.config.scrub_ms, "TIME-1", "a scrub is skipped")
@@ -81,7 +81,7 @@ def check_scrub_reads_each_file_once(step: NodeStep) -> None:
     before = step.before
     if not step.config.scrub_ms or Tier.SSD not in before.spares:
         return
-    is_starting = 0 < before.scrub_at <= step.now and not before.scrub_passes
+    is_starting = 0 < before.scrub_at <= step.now and not before.scrub_pass
     reading = _list_scrubbed_copies(step.after)
     for key in before.lru[Tier.SSD]:
         if key not in reading:
@@ -95,7 +95,7 @@ def check_scrub_reads_each_file_once(step: NodeStep) -> None:
 
 
 def _is_scheduled(state: NodeState, key: CopyId) -> bool:
-    is_ahead = any(_is_within(key, remaining) for remaining in state.scrub_passes.values())
+    is_ahead = state.scrub_pass is not None and _is_within(key, state.scrub_pass)
     return is_ahead or state.scrub_queue.get(key, False)
 
 

@@ -45,9 +45,8 @@ class NodeStep:
         self.event = event
         self.ready = ready
         self.now = now
-        shard = 0  # the checkers run one directory
-        self.old_link = before.links[shard]
-        self.link = node.state.links[shard]
+        self.old_link = before.link
+        self.link = node.state.link
         is_accepted = type(event) is orders.Order and self.link != self.old_link
         self.order: Any = event.body if is_accepted else None
         self.op = before.ops.get(getattr(event, "job", 0))

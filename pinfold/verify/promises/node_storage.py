@@ -238,7 +238,7 @@ def check_listing_is_reported_whole(step: NodeStep) -> None:
     if step.op is None:
         return
     parts = _list_scan_reports(step)
-    _, term, incarnation, number = step.op.order
+    term, incarnation, number = step.op.order
     if (term, incarnation) != (step.link.term, step.link.incarnation):
         require(not parts, "ORDER-1", "a stale listing is reported")
         return

@@ -140,7 +140,7 @@ def check_refusal_names_holder(step: Step) -> None:
             names = _list_obstacles(step.before, group, refusal.reason)
             is_named = any(name in refusal.holder for name in names)
             require(is_named, "REFUSE-2", "{} omits {}", refusal, names)
-    elif refusal.reason != "WrongShard":  # this one uses the field for instructions
+    else:
         require(not refusal.holder, "REFUSE-2", "{} names a holder", refusal)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pinfold.core import commands
 from pinfold.core.answers import Described
-from pinfold.core.ids import NO_COPY, HoldId, MovePolicy, SessionId, shard_of_session
+from pinfold.core.ids import NO_COPY, HoldId, MovePolicy, SessionId
 from pinfold.verify.reference.causes import Causes, may, must, refuse_without_content
 from pinfold.verify.reference.context import Call
 from pinfold.verify.reference.holds import (
@@ -47,9 +47,6 @@ def refuse_release(call: Call, release: Release) -> Causes:
     """REFUSE-2: a release names live holds of its caller."""
     holds = call.model.holds
     first = release.hold
-    if shard_of_session(first.session) != shard_of_session(call.session):
-        yield must("WrongShard")
-        return
     named = list(holds.list_named(call.session, release).values())
     siblings = [hold for key, hold in holds.holds.items() if is_same_command(key, first)]
     granted = next((hold.granted for hold in siblings if first.ordinal in hold.granted), None)
@@ -132,14 +129,6 @@ def refuse_over_session_limit(call: Call, request: commands.OpenSession, name: s
 
 
 def refuse_keep_alive(call: Call, request: commands.KeepAlive) -> Causes:
-    """REFUSE-2: a client renews only its own open sessions. The model is that of shard 0."""
-    if shard_of_session(request.session) != 0:
-        yield must("WrongShard")
-    elif not call.model.holds.find_session(request.client, request.session):
+    """REFUSE-2: a client renews only its own open sessions."""
+    if not call.model.holds.find_session(request.client, request.session):
         yield must("SessionEnded")
-
-
-def refuse_close_session(call: Call, request: commands.CloseSession) -> Causes:
-    """REFUSE-2: closing a session of this shard succeeds, even if the session has ended."""
-    if shard_of_session(request.session) != 0:
-        yield must("WrongShard")

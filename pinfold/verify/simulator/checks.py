@@ -44,7 +44,7 @@ def check_stored_bytes(world: Cluster) -> None:
             name,
             [each for tier in tiers for each in tier.list_stored()],
             world.damaged,
-            state.links[0].incarnation if state and not state.fenced else -1,
+            state.link.incarnation if state and not state.fenced else -1,
             is_purged=name not in world.duplicated,
         )
 

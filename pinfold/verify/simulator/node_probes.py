@@ -25,7 +25,7 @@ def check_ignored(node: Node, stale: list[Any], now: int) -> None:
 
 def list_stale_events(node: Node) -> list[Any]:
     """Return events about a past incarnation, another process, or something unknown."""
-    link = node.state.links[0]
+    link = node.state.link
     name = node.config.name
     peer = NodeName("unknown")
     old = (0, link.term, link.incarnation - 1)
@@ -64,7 +64,7 @@ def check_exit(node: Node, now: int) -> None:
     ready = node.copy().end(now)
     state = node.state
     sent = [(type(each.message), getattr(each.message, "last", None)) for each in ready.send]
-    expected = [(reports.Heartbeat, True)] * (state.links[0].registered and not state.fenced)
+    expected = [(reports.Heartbeat, True)] * (state.link.registered and not state.fenced)
     require(sent == expected and ready.alarm is None, "LEASE-2", f"an exit sends {sent}")
 
 

@@ -120,7 +120,7 @@ class NodeWalk:
         """Shut the node down or replace it, while its storage operations complete."""
         for key in self.node.state.quarantine:
             self._step(events.QuarantineLifted(key))
-        link = self.node.state.links[0]
+        link = self.node.state.link
         fence = orders.FencedOff(0, link.term, link.incarnation, "other")
         self._step(self.rng.pick((events.EndAsked(), events.EndAsked(), fence)))
         for _ in range(8):
@@ -130,7 +130,7 @@ class NodeWalk:
         self._step(self.rng.pick((self._order, self._tick, self._notify))())
         check_exit(self.node, self.now)
         if (request := self.node.state.eviction_request).id and not self.node.state.fenced:
-            link = self.node.state.links[0]
+            link = self.node.state.link
             seen = orders.HeartbeatSeen(
                 0, link.term, link.incarnation, False, evicted=orders.SpaceGrant(*request, 0)
             )
@@ -236,7 +236,7 @@ class NodeWalk:
     def _order(self) -> Any:
         rng = self.rng
         state = self.node.state
-        link = self.node.state.links[0]
+        link = self.node.state.link
         new = self._make_copy()
         old = self._pick_copy()
         store = rng.mostly(STORE, NodeName("s9"))
@@ -310,7 +310,7 @@ class NodeWalk:
     def _interrupt(self) -> Any:
         """Free a copy, or abort its write, while a storage operation uses it."""
         state = self.node.state
-        link = self.node.state.links[0]
+        link = self.node.state.link
         keys = [
             key
             for op in state.ops.values()
@@ -331,7 +331,7 @@ class NodeWalk:
     def _put(self) -> Any:
         """Reserve a copy, and return the write of all its blocks."""
         copy = self._make_copy()
-        link = self.node.state.links[0]
+        link = self.node.state.link
         order = orders.Reserve(copy.id, copy.spec, self.node.config.tiers[0].tier, PROBE)
         self._step(orders.Order(0, link.term, link.incarnation, link.number + 1, order))
         blocks = tuple(range(len(copy.spec.sizes)))
@@ -434,7 +434,7 @@ class NodeWalk:
         """Return a notice of the directory, which may be stale or for another process."""
         rng = self.rng
         node = self.node
-        link = self.node.state.links[0]
+        link = self.node.state.link
         term, incarnation = (n + rng.mostly(0, -1, 1) for n in (link.term, link.incarnation))
         head = 0, term, node.config.name, rng.mostly(node.boot, "other")
         heard = tuple(node.state.unacked_facts.values())[:2]

@@ -248,7 +248,7 @@ def test_only_current_directory_can_end_session(term, ends) -> None:
     assert bool(ctx.state.numbers) is not ends
 
 
-@pytest.mark.parametrize("reason", ["TooLarge", "WrongShard", "BadRequest", "NotStored"])
+@pytest.mark.parametrize("reason", ["TooLarge", "BadRequest", "NotStored"])
 def test_number_that_may_be_unused_is_cancelled(reason) -> None:
     ctx = make_sent_command()
     respond(ctx, refused(reason))

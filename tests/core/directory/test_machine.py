@@ -21,12 +21,6 @@ G = GroupId(b"g")
 QUERY = Status(CLIENT, "q")
 
 
-@pytest.mark.parametrize(("shard", "shards"), [(-1, 1), (1, 1), (0, 4_097)])
-def test_shard_out_of_range_is_rejected(shard: int, shards: int) -> None:
-    with pytest.raises(ValueError, match="numbered from 0"):
-        Directory.blank("s", shard, shards)
-
-
 def test_blank_store_starts_at_time_one() -> None:
     assert Directory.blank("s").meta == Meta("s", 0, 1, 0, 0, 1)
     assert Directory.blank("s", 4_095, 4_096).meta == Meta("s", 4_095, 4_096, 0, 0, 1)

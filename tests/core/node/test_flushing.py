@@ -61,7 +61,7 @@ def test_shutdown_flushes_hottest_copies_that_fit() -> None:
     assert not is_flush_complete(world.node.state)
     world.complete_all_io()
     assert not is_flush_complete(world.node.state)
-    refusal = world.node.state.eviction_request[0], 0, 0
+    refusal = orders.SpaceGrant(world.node.state.eviction_request.id, 0, 0)
     world.step(orders.HeartbeatSeen(0, 1, 1, False, evicted=refusal))
     assert is_flush_complete(world.node.state)
     assert [get_copy_status_by_tier(world, copy) for copy in (C1, C2, C3)] == [
@@ -82,7 +82,7 @@ def test_flush_repeats_its_eviction_request_for_five_seconds() -> None:
     world = make_node_with_dram_copies(ssd=5)
     world.step(events.EndAsked())
     world.complete_all_io()
-    world.step(orders.HeartbeatSeen(0, 1, 1, False))  # as from an older directory
+    world.step(orders.HeartbeatSeen(0, 1, 1, False))  # without a response to the request
     assert list_requested_slots(world.node.step(events.Tick(), world.now + 4_000)) == [1]
     assert not is_flush_complete(world.node.state)
     world.node.step(events.Tick(), world.now + 5_000)

@@ -125,7 +125,7 @@ def test_freed_copy_leaves_no_trace():
     assert handle(ctx, orders.Free(C1)) == handle(ctx, events.InstanceReleased(1, C1)) == []
     assert handle(ctx, events.InstanceReleased(2, C1)) == [Freed(C1)]
     empty = make_context().state
-    assert evolve(state, links=empty.links, unacked_facts={}, sorted_ids={}, next_id=1) == empty
+    assert evolve(state, link=empty.link, unacked_facts={}, sorted_ids=[], next_id=1) == empty
     assert not ctx.heartbeat_due
 
 

@@ -187,7 +187,6 @@ def test_guard_ends_when_its_process_exits_or_its_peer_node_is_gone(
         events.ProcessExited("process:18/1"),
         events.RegistrationWithdrawn("peer:n2/6"),
         orders.PeerGone(0, 1, NodeName("n2"), 4),
-        orders.PeerGone(1, 1, NodeName("n2"), 5),
     ):
         world.expect_no_change(other)
     world.step(ending)
@@ -346,7 +345,7 @@ def test_guard_belongs_to_its_token_and_client():
     assert handle(ctx, Let(WRITER, "let", 1)) == [Reply(WRITER, LetGo("n1", "let", 1))]
 
 
-def test_peer_guards_are_listed_and_released_per_shard_and_incarnation():
+def test_peer_guards_are_listed_and_released_per_incarnation():
     ctx = make_context()
     other = CopyId(1, 1, 0)
     add_copy(ctx, C1)
@@ -355,11 +354,11 @@ def test_peer_guards_are_listed_and_released_per_shard_and_incarnation():
     for number, owner in enumerate(owners):
         handle(ctx, Acquire(READER, str(number), owner, C1))
     handle(ctx, Acquire(READER, "other", "peer:n2/5", other))
-    assert guards.list_peers_reading_copies(ctx.state, 0) == (("n2", 5), ("n2", 6), ("a:b/c", 7))
+    assert guards.list_peers_reading_copies(ctx.state) == (("n2", 5), ("n2", 6), ("a:b/c", 7))
     assert not guards.is_copy_locked_in_its_tier(ctx.state, C1)
     assert guards.find_write_guard(ctx.state, C1) is None
     handle(ctx, orders.PeerGone(0, 2, N2, 5))
-    assert (list(ctx.state.guards), ctx.no_op) == ([2, 4, 5, 6, 7], False)
+    assert (list(ctx.state.guards), ctx.no_op) == ([2, 4, 5, 6], False)
     assert_ignored(ctx, orders.PeerGone(0, 2, N2, 5))
     assert_ignored(ctx, events.ProcessExited("process:1"))
 

@@ -77,7 +77,7 @@ def make_busy_state() -> NodeState:
     change(state.copies, READ, checksums=checksums_of("A"))
     change(state.copies, SEALED, checksums=(1, 2), pending_seal=SEAL)
     change(state.copies, SPILLED, store=STORE)
-    state.sorted_ids = {0: [[READ, MOVED, SEALED], [FETCHED, RETIRED, RELEASED, QUEUED]]}
+    state.sorted_ids = [[READ, MOVED, SEALED], [FETCHED, RETIRED, RELEASED, QUEUED]]
     state.slots = {DRAM: SlotPool(13, (1 << 12,), 12, 2), SSD: SlotPool(7, (0b11 << 5,), 5, 1, 2)}
     state.quarantine = {C9: ((DRAM, ((10, 2),)), (SSD, ((4, 1),)))}
     state.lru[DRAM].update({READ: None, MOVED: None})
@@ -178,7 +178,7 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
     ],
     invariants.check_inventory_index: [
         ("INV-1", "sorted IDs", edit("copies", QUEUED, store=STORE)),
-        ("INV-1", "sorted IDs", lambda state: state.sorted_ids[0].reverse()),
+        ("INV-1", "sorted IDs", lambda state: state.sorted_ids.reverse()),
     ],
     invariants.check_freeing_is_final: [
         ("COPY-3", "copy job", put("jobs", RETIRED, CopyJob(RETIRED, b"m", 9, C9))),
@@ -288,9 +288,9 @@ def test_fencing_tokens_may_only_advance(
     link: dict[str, int], fenced: tuple[bool, bool], invariant: str
 ) -> None:
     before = make_node_state(CONFIG)
-    change(before.links, 0, term=5, incarnation=5, number=5)
+    before.link = evolve(before.link, term=5, incarnation=5, number=5)
     after = before.copy()
-    change(after.links, 0, **link)
+    after.link = evolve(after.link, **link)
     before.fenced, after.fenced = fenced
     violated = ""
     try:

@@ -41,7 +41,6 @@ from tests.support.bare_node import (
     SPEC,
     SSD,
     SUMS,
-    TWO_SHARDS,
     VERIFIED,
     add_copy,
     add_reservation,
@@ -53,6 +52,7 @@ from tests.support.bare_node import (
     make_context,
     make_instance,
     make_refusal,
+    starts_inventory,
 )
 from tests.support.node_harness import (
     READER,
@@ -207,10 +207,8 @@ def test_state_copy_is_equal_and_shares_no_container():
 def test_id_range_excludes_its_start_and_includes_its_end():
     ctx = make_context()
     copies = [add_copy(ctx, copy) for copy in (C1, C2, C3, C4)]
-    assert [get_id_range(ctx.state, shard) for shard in (0, 1)] == [
-        (NO_COPY, C4),
-        (NO_COPY, NO_COPY),
-    ]
+    assert get_id_range(ctx.state) == (NO_COPY, C4)
+    assert get_id_range(make_context().state) == (NO_COPY, NO_COPY)
     assert list_copies_in_range(ctx.state, (C1, C3), None) == copies[1:3]
     assert list_copies_in_range(ctx.state, (C1, C3), 1) == copies[1:2]
 
@@ -226,13 +224,12 @@ def test_id_range_excludes_its_start_and_includes_its_end():
         ({}, {"jobs": {C1: CopyJob(C1, MANIFEST, 7, C2, retry_at=6)}}, 6),
         ({}, {"scrub_at": 7, "scrub_read_at": 6}, 7),
         ({}, {"scrub_at": 7, "scrub_read_at": 8, "scrub_queue": {C1: True}}, 8),
-        ({}, {"scrub_at": 7, "scrub_read_at": 8, "scrub_passes": {0: (C1, C2)}}, 8),
+        ({}, {"scrub_at": 7, "scrub_read_at": 8, "scrub_pass": (C1, C2)}, 8),
         ({}, {"fenced": True}, None),
-        ({}, {"links": {}}, None),
     ],
 )
 def test_alarm_is_the_earliest_timer(link, state, expected):
-    ctx = make_context(directories=TWO_SHARDS)
+    ctx = make_context()
     change_link(ctx, **link)
     assert earliest_timer_deadline(evolve(ctx.state, **state)) == expected
 
@@ -253,7 +250,7 @@ def test_recovered_file_is_scrubbed_unless_already_compared(compared, checksums,
     assert ctx.state.copies == {
         C1: Copy(C1, SPEC, Condition.VERIFIED, (place,), MANIFEST, checksums=checksums)
     }
-    assert (ctx.state.scrub_queue, ctx.state.surplus, ctx.inventories_due) == (queue, {}, {})
+    assert (ctx.state.scrub_queue, ctx.state.surplus, ctx.is_inventory_due) == (queue, {}, False)
 
 
 def test_late_repeated_or_foreign_finding_is_ignored():
@@ -276,7 +273,7 @@ def test_unreadable_file_that_recovers_starts_an_inventory():
     }
     ctx.state.started = True
     handle(ctx, FOUND)
-    assert (get_stages(ctx, C1), ctx.inventories_due) == ({SSD: VERIFIED}, {0: None})
+    assert (get_stages(ctx, C1), starts_inventory(ctx)) == ({SSD: VERIFIED}, True)
 
 
 @pytest.mark.parametrize(("ssd", "slots"), [(8, ((0, 2),)), (1, ())])

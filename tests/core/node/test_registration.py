@@ -5,7 +5,7 @@ from attrs import evolve
 
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import Send
-from pinfold.core.ids import NodeName, Peer
+from pinfold.core.ids import NodeName
 from pinfold.core.node import Node, registration
 from pinfold.core.reports import Condition, Freed, Heartbeat, Inventory, Register
 from pinfold.core.requests import NodeStat, NodeStatus
@@ -13,10 +13,9 @@ from tests.support.bare_node import (
     C1,
     NOW,
     SSD,
-    TWO_SHARDS,
     assert_ignored,
-    change_link,
     handle,
+    starts_inventory,
     take_outputs,
 )
 from tests.support.node_harness import (
@@ -80,7 +79,6 @@ def test_stale_registration_response_is_dropped() -> None:
     world = NodeHarness()
     world.tick()
     world.expect_no_change(make_registered_response(boot="b0"))
-    world.expect_no_change(make_registered_response(shard=3))
     world.step(make_registered_response(incarnation=5, term=2))
     world.expect_no_change(make_registered_response(incarnation=5, term=2))
     world.expect_no_change(make_registered_response(incarnation=4, term=3))
@@ -110,16 +108,19 @@ def test_node_rejoins_after_lease_expiry_with_its_copies() -> None:
     assert world.items_reported_to_directory() == [Freed(C1)]
 
 
-def test_node_registers_with_each_shard_separately() -> None:
-    world = NodeHarness(make_config(directories=(Peer("directory/0"), Peer("directory/1"))))
+def test_node_joins_a_directory_whose_store_was_created_as_a_shard() -> None:
+    world = NodeHarness()
     world.tick()
-    world.step(make_registered_response(incarnation=3))
     world.step(make_registered_response(incarnation=8, term=4, shard=1))
-    other = make_copy_id(1, shard=1)
-    world.step(orders.Order(1, 4, 8, 1, orders.Free(other)))
-    target, report = world.sent[-1]
-    assert (target, report) == (Peer("directory/1"), reports.Report(N1, 8, (Freed(other),)))
-    world.expect_no_change(orders.Order(1, 4, 3, 2, orders.Free(other)))
+    copy = make_copy_id(1, shard=1)
+    world.step(orders.Order(1, 4, 8, 1, orders.Free(copy)))
+    assert world.sent[-1] == (DIRECTORY, reports.Report(N1, 8, (Freed(copy),)))
+
+
+@pytest.mark.parametrize("directories", [(), ("a", "b")])
+def test_node_needs_exactly_one_directory(directories) -> None:
+    with pytest.raises(ValueError, match="a node belongs to one directory"):
+        NodeHarness(make_config(directories=directories))
 
 
 def list_sent_cluster_ids(world: NodeHarness) -> list[str]:
@@ -161,7 +162,7 @@ def test_node_fences_itself_on_meeting_another_cluster() -> None:
         *[
             (NEW, evolve(event, **change))
             for event in (REGISTERED, TAKEN, OTHER_CLUSTER)
-            for change in ({"shard": 1}, {"node": "n2"}, {"boot": "b2"})
+            for change in ({"node": "n2"}, {"boot": "b2"})
         ],
         ({}, TAKEN),
         ({**NEW, "over": 8}, TAKEN),
@@ -176,14 +177,14 @@ def test_node_fences_itself_on_meeting_another_cluster() -> None:
                 orders.RegisterAgain(0, 2, 3),
                 orders.FencedOff(0, 2, 3, "b1"),
             )
-            for change in ({"shard": 1}, {"incarnation": 2}, {"incarnation": 4}, {"term": 1})
+            for change in ({"incarnation": 2}, {"incarnation": 4}, {"term": 1})
         ],
         ({"registered": False}, orders.RegisterAgain(0, 2, 3)),
         ({}, orders.FencedOff(0, 2, 2, "b2")),
         ({"sending": SENDING}, evolve(SEEN, inventory=True)),
         *[
             ({}, orders.Order(*stamp, orders.Free(C1)))
-            for stamp in [(1, 2, 3, 6), (0, 1, 3, 6), (0, 2, 4, 6), (0, 2, 3, 5)]
+            for stamp in [(0, 1, 3, 6), (0, 2, 4, 6), (0, 2, 3, 5)]
         ],
         (NEW, orders.Order(0, 2, 0, 6, orders.Free(C1))),
     ],
@@ -210,7 +211,7 @@ def test_registration_starts_heartbeats_and_an_inventory(registered, term, incar
     stamp = {"term": term, "incarnation": incarnation}
     fields = {"registered": True, "register_tries": 0, "heartbeat_at": NOW + 70, "number": number}
     check_link_change(ctx, evolve(REGISTERED, **stamp), [], **stamp, **fields)
-    assert ctx.inventories_due == {0: None}
+    assert starts_inventory(ctx)
 
 
 def test_first_name_conflict_asks_to_replace_the_holder():
@@ -239,9 +240,8 @@ def test_replaced_node_or_one_with_a_live_namesake_is_fenced(link, is_fenced):
     assert ctx.state.fenced is is_fenced
 
 
-def test_cluster_id_is_adopted_unless_a_shard_has_another():
-    ctx = make_linked(NEW, directories=TWO_SHARDS, host="h")
-    change_link(ctx, 1, cluster="x")
+def test_cluster_id_is_adopted_only_once():
+    ctx = make_linked(NEW, host="h")
     request = Send(DIRECTORY, evolve(REGISTER, cluster="x", host="h"))
     check_link_change(ctx, OTHER_CLUSTER, [request], cluster="x", **RETRYING)
     assert (handle(ctx, evolve(OTHER_CLUSTER, cluster="y")), ctx.state.fenced) == ([], True)
@@ -260,7 +260,7 @@ def test_registration_delay_doubles_up_to_its_limit(tries, limit, delay):
     link = {**NEW, "register_tries": tries, "register_at": NOW}
     ctx = make_linked(link, register_ms=3, register_ms_max=limit)
     registration.run_directory_link_timers(ctx)
-    link = ctx.state.links[0]
+    link = ctx.state.link
     assert (link.register_at, link.register_tries) == (NOW + delay, tries + 1)
 
 
@@ -271,22 +271,22 @@ def test_registration_delay_doubles_up_to_its_limit(tries, limit, delay):
 def test_new_term_restarts_order_numbers_and_the_inventory(event, number):
     ctx = make_linked({"sending": SENDING})
     check_link_change(ctx, event, [], term=3, number=number)
-    assert ctx.inventories_due == {0: None}
+    assert starts_inventory(ctx)
 
 
 @pytest.mark.parametrize("sending", [None, SENDING])
 @pytest.mark.parametrize("is_due", [False, True])
-def test_link_timers_of_every_shard_fire_at_their_time(is_due, sending):
+def test_link_timers_fire_at_their_time(is_due, sending):
     at = NOW if is_due else NOW + 1
-    ctx = make_linked(
-        {**NEW, "register_at": at, "heartbeat_at": 0, "inventory_at": 0}, directories=TWO_SHARDS
-    )
-    change_link(ctx, 1, heartbeat_at=at, inventory_at=at, sending=sending)
+    new = make_linked({**NEW, "register_at": at, "heartbeat_at": 0, "inventory_at": 0})
+    ctx = make_linked({"heartbeat_at": at, "inventory_at": at, "sending": sending})
     ctx.state.shortfall[SSD] = 1
-    registration.run_directory_link_timers(ctx)
-    sent = [(send.target, type(send.message)) for send in take_outputs(ctx)]
-    assert sent == list(zip(TWO_SHARDS, (Register, Heartbeat), strict=True)) * is_due
-    assert ctx.inventories_due == ({1: sending} if is_due else {})
+    for each, kind in (new, Register), (ctx, Heartbeat):
+        registration.run_directory_link_timers(each)
+        sent = [(send.target, type(send.message)) for send in take_outputs(each)]
+        assert sent == [(DIRECTORY, kind)] * is_due
+    assert (new.is_inventory_due, ctx.is_inventory_due) == (False, is_due)
+    assert ctx.inventory_to_continue == (sending if is_due else None)
     assert ctx.state.shortfall == ({} if is_due and not sending else {SSD: 1})
 
 

@@ -33,13 +33,13 @@ from tests.support.bare_node import (
     RELEASING,
     SPEC,
     SSD,
-    TWO_SHARDS,
     VERIFIED,
     add_copy,
     add_reservation,
     assert_refused,
     handle,
     make_context,
+    starts_inventory,
     take_outputs,
 )
 from tests.support.node_harness import (
@@ -179,20 +179,20 @@ def test_inventory_is_not_repeated_while_the_last_is_in_flight(copies, age_ms, i
     ctx = make_linked({"inventory_at": NOW - age_ms + 60_000})
     ctx.state.copies = dict.fromkeys(range(copies))
     handle(ctx, evolve(SEEN, inventory=True))
-    assert (ctx.inventories_due, ctx.no_op) == ({0: None} if is_due else {}, not is_due)
+    assert (starts_inventory(ctx), ctx.no_op) == (is_due, not is_due)
 
 
 def test_acknowledgement_removes_only_the_identical_fact():
     ctx = make_context()
     ctx.state.unacked_facts = {C1: Freed(C1), C2: Freed(C2)}
     check_link_change(ctx, evolve(SEEN, heard=(Freed(C3), Sealed(C1, MANIFEST), Freed(C2))), [])
-    assert (ctx.state.unacked_facts, ctx.inventories_due) == ({C1: Freed(C1)}, {})
+    assert (ctx.state.unacked_facts, ctx.is_inventory_due) == ({C1: Freed(C1)}, False)
 
 
 def test_only_the_latest_lasting_facts_await_acknowledgement():
     ctx = make_context(unheard_max=2)
     for fact in (Sealed(C1, MANIFEST), Freed(C2), Freed(C1), Freed(C3), TierChanged(C4, SSD)):
-        ctx.queue_report_to_directory(fact, 0)
+        ctx.queue_report_to_directory(fact)
     assert len(take_outputs(ctx)) == 5
     assert list(ctx.state.unacked_facts.values()) == [Freed(C1), Freed(C3)]
 
@@ -200,12 +200,12 @@ def test_only_the_latest_lasting_facts_await_acknowledgement():
 @pytest.mark.parametrize("incarnation", [0, 1])
 def test_facts_before_the_first_registration_are_discarded(incarnation):
     ctx = make_linked({"incarnation": incarnation})
-    ctx.queue_report_to_directory(Freed(C1), 0)
+    ctx.queue_report_to_directory(Freed(C1))
     assert (take_outputs(ctx), ctx.has_facts) == ([Freed(C1)] * incarnation, bool(incarnation))
 
 
-def test_heartbeat_takes_only_its_own_shards_facts_reads_and_peers():
-    ctx = make_context(directories=TWO_SHARDS, heartbeat_ms=70, guard_stuck_ms=10, stuck_max=1)
+def test_heartbeat_takes_the_facts_reads_and_peers():
+    ctx = make_context(heartbeat_ms=70, guard_stuck_ms=10, stuck_max=1)
     state = ctx.state
     state.unacked_facts = {OTHER: Freed(OTHER), C1: Freed(C1)}
     state.reads = {C1: 4, OTHER: 5, C2: 6}
@@ -220,44 +220,37 @@ def test_heartbeat_takes_only_its_own_shards_facts_reads_and_peers():
         evolve(
             HEARTBEAT,
             stuck=stuck,
-            peers=(("n2", 0), ("n2", 2)),
-            facts=(Freed(C1),),
-            reads=((C1, 4), (C2, 6)),
-            shared=(0, 2),
-            chunks_read=10,
-        ),
-        evolve(
-            HEARTBEAT,
-            stuck=stuck,
-            peers=(("n2", 1),),
-            facts=(Freed(OTHER),),
-            reads=((OTHER, 5),),
-            chunks_read=5,
-        ),
+            peers=(("n2", 0), ("n2", 1), ("n2", 2)),
+            facts=(Freed(OTHER), Freed(C1)),
+            reads=((C1, 4), (OTHER, 5), (C2, 6)),
+            shared=(0, 0, 2),
+            chunks_read=15,
+        )
     ]
-    assert (state.reads, state.shared_reads, state.links[0].heartbeat_at) == ({}, {}, NOW + 70)
+    assert (state.reads, state.shared_reads, state.link.heartbeat_at) == ({}, {}, NOW + 70)
 
 
 def test_unregistered_link_gets_no_heartbeat_or_inventory():
-    ctx = make_linked({"registered": False}, directories=TWO_SHARDS)
+    ctx = make_linked({"registered": False})
     ctx.heartbeat_due = True
-    ctx.inventories_due = {0: None}
-    assert flush(ctx) == [HEARTBEAT]
-    ready = Node(ctx.config, "b1", ctx.state).end(NOW)
-    assert (ready.send, ready.alarm) == ((Send(TWO_SHARDS[1], evolve(HEARTBEAT, last=True)),), None)
+    ctx.request_inventory()
+    assert flush(ctx) == []
+    assert Node(ctx.config, "b1", ctx.state.copy()).end(NOW).send == ()
+    ready = Node(ctx.config, "b1", make_context().state).end(NOW)
+    assert (ready.send, ready.alarm) == ((Send(DIRECTORY, evolve(HEARTBEAT, last=True)),), None)
 
 
 def test_heartbeat_precedes_facts_and_facts_precede_the_inventory():
     ctx = make_context(inventory_ms=70)
     add_copy(ctx, C1, {}, condition=Condition.RESERVED, manifest=b"", failed=Reason.NO_SPACE)
     ctx.heartbeat_due = True
-    ctx.inventories_due = {0: None}
+    ctx.request_inventory()
     heartbeat, report, inventory = flush(ctx)
     assert (heartbeat, report.facts) == (HEARTBEAT, (CopyFailed(C1, Reason.NO_SPACE),))
     assert inventory == evolve(
         INVENTORY, entries=(InventoryEntry(C1, Condition.RESERVED, b"", HBM, 0),)
     )
-    link = ctx.state.links[0]
+    link = ctx.state.link
     assert (link.snapshot, link.inventory_at, link.sending) == (1, NOW + 70, None)
 
 
@@ -271,7 +264,7 @@ def test_inventory_pauses_after_two_parts():
         evolve(first, entries=(make_entry(C1), make_entry(C2, SPEC))),
         evolve(first, part=1, entries=(make_entry(C3), make_entry(C4))),
     ]
-    link = ctx.state.links[0]
+    link = ctx.state.link
     assert link.inventory_at == NOW + 8
     assert link.sending == PartialInventory(evolve(first, part=2), (C4, C5), frozenset({C2}))
 
@@ -304,18 +297,15 @@ def test_identify_page_describes_verified_copies_up_to_the_size_limit(
     )
     order = orders.Identify((C1, C5, C2, C3), page=True)
     check_link_change(ctx, order, [page], number=6, inventory_at=NOW + 70, sending=None)
-    assert ctx.inventories_due == {}
+    assert not ctx.is_inventory_due
 
 
 def test_inventory_entry_has_the_readable_tier_and_all_slots():
-    ctx = make_context(directories=TWO_SHARDS)
+    ctx = make_context()
     add_copy(ctx, C1, {SSD: RELEASING, DRAM: VERIFIED})
     add_copy(ctx, OTHER)
     node = Node(ctx.config, "b1", ctx.state)
-    assert (node.inventory(), node.inventory(1)) == (
-        [evolve(make_entry(C1), slots=4)],
-        [make_entry(OTHER)],
-    )
+    assert node.inventory() == [evolve(make_entry(C1), slots=4), make_entry(OTHER)]
 
 
 @pytest.mark.parametrize(
@@ -323,11 +313,11 @@ def test_inventory_entry_has_the_readable_tier_and_all_slots():
     [
         (NO_COPY, 1, [C1], True),
         (NO_COPY, 9, [C1, C2], True),
-        (C1, 2, [C2, C3], False),
-        (CopyId(1, 0, 0), 1, [OTHER], False),
+        (C1, 2, [C2, C3], True),
+        (C3, 1, [OTHER], False),
     ],
 )
-def test_copy_listing_is_paged_per_shard(after, limit, page, more):
+def test_copy_listing_is_paged(after, limit, page, more):
     ctx = make_context(inventory_part=2)
     for copy in (C1, C2, C3, OTHER):
         add_copy(ctx, copy)

@@ -53,15 +53,15 @@ def test_scrub_pass_starts_one_interval_after_the_first_tick(scrub_ms, due, next
 
 
 @pytest.mark.parametrize(
-    ("queued", "last", "queue", "passes"),
+    ("queued", "last", "queue", "remaining"),
     [
-        ([C5], C4, [C5, C3], {0: (C3, C4)}),
-        ([C5], C2, [C5], {}),
-        ([C5, C1], C4, [C5, C1], {0: (C1, C4)}),
+        ([C5], C4, [C5, C3], (C3, C4)),
+        ([C5], C2, [C5], None),
+        ([C5, C1], C4, [C5, C1], (C1, C4)),
     ],
 )
 def test_running_scrub_pass_queues_its_next_batch_of_files(
-    monkeypatch, queued, last, queue, passes
+    monkeypatch, queued, last, queue, remaining
 ):
     monkeypatch.setattr(io, "SCRUB_BATCH", 2)
     ctx = make_context()
@@ -69,11 +69,11 @@ def test_running_scrub_pass_queues_its_next_batch_of_files(
         add_copy(ctx, copy, tier)
     state = ctx.state
     state.scrub_queue = dict.fromkeys(queued, True)
-    state.scrub_passes = {0: (C1, last)}
+    state.scrub_pass = (C1, last)
     state.scrub_at = NOW
     state.scrub_read_at = NOW + 1
     io.scrub_next_copy(ctx)
-    assert (state.scrub_queue, state.scrub_passes) == (dict.fromkeys(queue, True), passes)
+    assert (state.scrub_queue, state.scrub_pass) == (dict.fromkeys(queue, True), remaining)
     assert take_outputs(ctx) == []
 
 
@@ -91,11 +91,12 @@ def test_run_is_scrubbed_in_parts(monkeypatch):
     assert [load.blocks for load in take_outputs(ctx)] == [(0, 1), (2, 3), (4,), (0, 1, 2)]
 
 
-def test_scrub_pass_without_files_still_pauses_between_batches():
+def test_scrub_pass_without_files_still_pauses_between_batches(monkeypatch):
+    monkeypatch.setattr(io, "SCRUB_BATCH", 1)
     ctx = make_readable({"read_back_ms": 7})
-    ctx.state.scrub_passes = {1: (NO_COPY, CopyId(1, 1, 0)), 0: (NO_COPY, C1)}
+    ctx.state.scrub_pass = (NO_COPY, C4)
     io.scrub_next_copy(ctx)
-    assert (list(ctx.state.scrub_passes), ctx.state.scrub_read_at) == ([1], NOW + 7)
+    assert (ctx.state.scrub_pass, ctx.state.scrub_read_at) == ((C1, C4), NOW + 7)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +128,7 @@ def test_scrub_pass_waits_while_a_whole_batch_is_queued(queued):
     ctx = make_readable(stages=SSD)
     ctx.state.scrub_queue = dict.fromkeys(range(queued))
     ctx.state.scrub_read_at = NOW + 1
-    ctx.state.scrub_passes[0] = (NO_COPY, C1)
+    ctx.state.scrub_pass = (NO_COPY, C1)
     io.scrub_next_copy(ctx)
     assert len(ctx.state.scrub_queue) == 1_024
 

@@ -18,7 +18,6 @@ from tests.support.bare_node import (
     NOW,
     SPEC,
     SSD,
-    TWO_SHARDS,
     add_copy,
     change_link,
     handle,
@@ -112,7 +111,7 @@ def test_object_is_deleted_under_the_term_of_its_order():
     assert handle(ctx, orders.FreeObject(C1, STORE)) == [ReleaseInstance(1, OBJECT, 2)]
     assert handle(ctx, orders.FreeObject(C1, STORE)) == []
     assert handle(ctx, events.InstanceReleased(1, C1)) == [Freed(C1)]
-    assert (ctx.state.copies, ctx.state.failed_spills, ctx.state.sorted_ids) == ({}, {}, {})
+    assert (ctx.state.copies, ctx.state.failed_spills, ctx.state.sorted_ids) == ({}, {}, [])
 
 
 def test_object_deletion_spares_local_copies_and_unknown_stores():
@@ -124,20 +123,19 @@ def test_object_deletion_spares_local_copies_and_unknown_stores():
     assert ctx.state.copies == {C1: copy}
 
 
-def test_each_store_is_listed_once_per_shard_at_a_time():
-    ctx = make_context(directories=TWO_SHARDS, stores=(STORE, "s2"))
+def test_each_store_is_listed_once_at_a_time():
+    ctx = make_context(stores=(STORE, "s2"))
     assert handle(ctx, orders.Scan(STORE, (C1,), True, 4)) == [
         ListStore(1, STORE, (C1,), (0, 2), 4)
     ]
     listing = StorageOp(
-        1, OpKind.LIST, CopyId(0, 0, 0), Tier.REMOTE_SSD, NOW, store=STORE, order=(0, 2, 3, 6)
+        1, OpKind.LIST, CopyId(0, 0, 0), Tier.REMOTE_SSD, NOW, store=STORE, order=(2, 3, 6)
     )
     assert ctx.state.ops == {1: listing}
     assert handle(ctx, orders.Scan(STORE)) == handle(ctx, orders.Scan("s3")) == []
     assert handle(ctx, orders.Scan("s2")) == [ListStore(2, "s2")]
-    assert handle(ctx, orders.Order(1, 2, 3, 6, orders.Scan(STORE))) == [ListStore(3, STORE)]
     assert handle(ctx, events.WorkFailed(1, C3, Reason.FAILED)) == []
-    assert list(ctx.state.ops) == [2, 3]
+    assert list(ctx.state.ops) == [2]
 
 
 @pytest.mark.parametrize(

@@ -90,8 +90,12 @@ def test_denied_request_for_space_is_repeated(event):
     put_without_disk(world, C1, C2)
     world.complete_all_io()
     denied, _ = world.sent_messages(Heartbeat)[-1].evict
-    link = world.node.state.links[0]
-    world.step(orders.HeartbeatSeen(0, link.term, link.incarnation, False, evicted=(denied, 0, 0)))
+    link = world.node.state.link
+    world.step(
+        orders.HeartbeatSeen(
+            0, link.term, link.incarnation, False, evicted=orders.SpaceGrant(denied, 0, 0)
+        )
+    )
     assert world.node.state.eviction_request == (0, 0)
     world.step(event)
     heartbeat = world.sent_messages(Heartbeat)[-1]
@@ -115,9 +119,13 @@ def test_victim_that_is_being_read_needs_no_second_victim(reader, is_stopping):
         world.step(events.EndAsked())
     request, slots = world.sent_messages(Heartbeat)[-1].evict
     world.send_order(orders.Free(C1))
-    link = world.node.state.links[0]
+    link = world.node.state.link
     grant = request, slots, link.number
-    world.step(orders.HeartbeatSeen(0, link.term, link.incarnation, False, evicted=grant))
+    world.step(
+        orders.HeartbeatSeen(
+            0, link.term, link.incarnation, False, evicted=orders.SpaceGrant(*grant)
+        )
+    )
     world.complete_all_io()
     assert max(each.evict for each in world.sent_messages(Heartbeat)) == (request, 2)
     assert C2 in world.node.state.spares[Tier.SSD]

@@ -26,7 +26,6 @@ from pinfold.core.ids import (
     Role,
     State,
     Tier,
-    shard_of,
 )
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Sealed
@@ -511,8 +510,6 @@ def test_each_check_of_a_put_has_its_refusal() -> None:
     assert summarize(check(Create(new), groups_max=1)) == ("TooManyRecords", "groups_max", 0)
     d.state.usage.announced[new.group] = MissedChunk(-1, 0, 9, 0, 0, 0)
     assert summarize(check(Create(new), quotas=(("t", 2),))) == ("TooLarge", "chain_fits", 0)
-    d.state.meta = evolve(d.state.meta, shards=2, shard=1 - shard_of(new.group, 2))
-    assert summarize(check(Create(new))) == ("WrongShard", "own_shard", 0)
     d.state.purges[make_purge_id("t", "")] = Purged("t", "")
     assert summarize(check(Create(new))) == ("Leaving", "purged", 20)
 

@@ -11,7 +11,7 @@ from pinfold.core.directory.state import NodeLink, OrderedScan, StoreSpec
 from pinfold.core.effects import Send
 from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Tier
 from pinfold.core.limits import TenantLimits
-from pinfold.core.reports import Freed, Register, Symptom, TierFill
+from pinfold.core.reports import Freed, ReadDemand, Register, Symptom, TierFill
 from tests.support.bare_directory import NO_ALARM, NOW, add_group, add_node
 from tests.support.directory_harness import N1, N2, N3, STORE, DirectoryHarness
 from tests.support.directory_members import DISK, HEARTBEAT, make_directory
@@ -113,7 +113,7 @@ def test_heartbeat_is_recorded_and_acknowledged():
         "tiers": DISK,
         "stuck": ("s",),
         "symptoms": (Symptom("p", "", "d"),),
-        "demands": (("t", 1, 1),),
+        "demands": (ReadDemand("t", 1, 1),),
         "erased": 9,
     }
     membership.apply_heartbeat(ctx, evolve(HEARTBEAT, facts=facts, **reported))
@@ -222,7 +222,7 @@ def test_only_node_gets_the_tenant_limits_and_all_of_their_shares():
     ctx = make_directory({})
     limits = TenantLimits("t", 100)
     ctx.state.tenants["t"] = limits
-    membership.apply_heartbeat(ctx, evolve(HEARTBEAT, demands=(("t", 1, 6),)))
+    membership.apply_heartbeat(ctx, evolve(HEARTBEAT, demands=(ReadDemand("t", 1, 6),)))
     assert ctx.send[0].message == evolve(
         SEEN, limits=(limits,), shares=(("*", 10**6), ("t", 10**6))
     )

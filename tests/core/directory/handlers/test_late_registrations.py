@@ -191,7 +191,7 @@ def test_new_node_retries_registration_only_after_old_nodes_lease_ends() -> None
         assert [message.over for message in list_sent_registrations(world)] == [7]
         assert not world.node.state.fenced
     world.step(orders.Registered(0, 1, N1, "b2", 11, 3_000))
-    assert world.node.state.links[0].registered
+    assert world.node.state.link.registered
 
 
 def test_new_node_stops_if_live_node_has_its_name() -> None:

@@ -75,8 +75,8 @@ def test_holds_of_an_ended_session_are_released_in_batches_of_pins() -> None:
         (OpenSession(OTHER, "t", "m"), "Overloaded", "sessions_max"),
         (OpenSession(CLIENT, "t", "n"), "Overloaded", "client_sessions_max"),
         (KeepAlive(OTHER, "t", SessionId(1)), "SessionEnded", "session_live"),
-        (KeepAlive(CLIENT, "t", session_id(1, 1)), "WrongShard", "own_shard"),
-        (CloseSession(CLIENT, "t", session_id(1, 1)), "WrongShard", "own_shard"),
+        (KeepAlive(CLIENT, "t", session_id(1, 1)), "SessionEnded", "session_live"),
+        (CloseSession(CLIENT, "t", session_id(1, 1)), "", ""),
     ],
 )
 def test_session_request_is_refused_at_its_limits(event: Any, reason: str, check: str) -> None:

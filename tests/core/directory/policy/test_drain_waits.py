@@ -5,7 +5,7 @@ import pytest
 from pinfold.core import commands, reports
 from pinfold.core.directory.policy import draining
 from pinfold.core.ids import NodeName, State
-from pinfold.core.reports import Part, Symptom
+from pinfold.core.reports import Part, SpaceRequest, Symptom
 from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness
 
 LIMIT_MS = 6_000
@@ -16,7 +16,7 @@ FAULTS = {
     "is degraded: disk is slow": {"symptoms": (Symptom(Part.DISK, "", "disk is slow"),)},
     "is degraded: hears nothing": {"symptoms": (Symptom(Part.INBOUND, "", "hears nothing"),)},
     "cannot write to its disk": {"memory_slots": 1},
-    "is stopping": {"evict": (1, 1)},
+    "is stopping": {"evict": SpaceRequest(1, 1)},
 }
 GROUPS = "a", "b", "x", "y"
 

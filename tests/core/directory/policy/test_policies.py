@@ -21,7 +21,7 @@ from pinfold.core.directory.policy.policies import (
 )
 from pinfold.core.directory.records.capacity import can_accept_copies
 from pinfold.core.ids import GroupId
-from pinfold.core.reports import Heartbeat, Sealed
+from pinfold.core.reports import Heartbeat, Sealed, SpaceRequest
 from tests.support.directory_harness import MANIFEST, N1, DirectoryHarness, make_spec
 
 
@@ -313,7 +313,7 @@ def test_stopping_node_gets_one_eviction_per_request_and_no_new_groups() -> None
     world = DirectoryHarness(N1, capacity=100)
     copies = [world.put(name) for name in "abc"]
     state = world.state
-    beat = Heartbeat(N1, state.nodes[N1].incarnation, state.meta.term, 0, evict=(1, 1))
+    beat = Heartbeat(N1, state.nodes[N1].incarnation, state.meta.term, 0, evict=SpaceRequest(1, 1))
     for _ in range(2):
         world.step(beat)
         assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
@@ -330,7 +330,7 @@ def test_write_behind_evicts_nothing_if_pins_fill_the_disk(waiting, is_writing) 
     if is_writing:
         world.create("next")
     sender = N1, world.incarnation_of(N1), world.state.meta.term, 0
-    world.step(Heartbeat(*sender, evict=(1, waiting), keeps_running=True))
+    world.step(Heartbeat(*sender, evict=SpaceRequest(1, waiting), keeps_running=True))
     assert {world.role_of(copy).name for copy in copies} == {"AUTHORITATIVE"}
 
 
@@ -341,7 +341,9 @@ def test_heartbeat_that_seals_a_put_does_not_evict_it(keeps_running) -> None:
     new = world.execute(Create(make_spec("new"), N1, pin=False)).copy
     sender = N1, world.incarnation_of(N1), world.state.meta.term, 0
     facts = (Sealed(new, MANIFEST),)
-    world.step(Heartbeat(*sender, facts=facts, evict=(1, 2), keeps_running=keeps_running))
+    world.step(
+        Heartbeat(*sender, facts=facts, evict=SpaceRequest(1, 2), keeps_running=keeps_running)
+    )
     assert world.role_of(new).name == "AUTHORITATIVE"
     assert world.role_of(old).name == ("AUTHORITATIVE" if keeps_running else "FREEING")
 
@@ -352,7 +354,7 @@ def test_write_behind_spares_the_newest_group_despite_late_reads() -> None:
     state = world.state
     reads = tuple((copy, 1) for copy in copies[:2])
     sender = N1, state.nodes[N1].incarnation, state.meta.term, 0
-    world.step(Heartbeat(*sender, reads=reads, evict=(1, 1), keeps_running=True))
+    world.step(Heartbeat(*sender, reads=reads, evict=SpaceRequest(1, 1), keeps_running=True))
     assert [world.role_of(copy).name for copy in copies] == ["FREEING", *["AUTHORITATIVE"] * 2]
     assert can_accept_copies(StepContext(world.state, world.config, 0), N1)
 

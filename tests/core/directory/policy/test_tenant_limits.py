@@ -15,6 +15,7 @@ from pinfold.core.directory.records import capacity, quotas
 from pinfold.core.directory.state import NodeLink
 from pinfold.core.ids import GroupId
 from pinfold.core.limits import TenantLimits
+from pinfold.core.reports import ReadDemand
 from tests.support.bare_directory import NO_ALARM, NOW, add_node, make_context
 from tests.support.directory_harness import BLOCK, N1, N2, N3
 from tests.support.staged_directory import N4, StagedDirectory, sized_spec, summarize
@@ -176,7 +177,7 @@ def test_read_limit_is_shared_max_min_fairly(
     for name in (N1, N2, N3, N4, "dead"):
         add_node(ctx, name, alive=name != "dead")
     for name, demand in zip((N1, N2, N3), demands, strict=True):
-        ctx.state.membership.links[name] = NodeLink(demands=(("t", demand, 0),))
+        ctx.state.membership.links[name] = NodeLink(demands=(ReadDemand("t", demand, 0),))
     assert [
         tenants.compute_node_share_of_read_limits(ctx.state, name) for name in (N1, N2, N3, N4)
     ] == [(("*", 250_000), ("t", share)) for share in shares]

@@ -43,7 +43,7 @@ def test_invalid_release_names_its_check_and_hold() -> None:
         (Unpin(HoldId(d.session, 1, 0)), "AlreadyDone", "hold_live"),
         (Unpin(HoldId(d.session, 0, 0)), "UnknownHold", "hold_live"),
         (Unpin(HoldId(d.session, 99, 0)), "UnknownHold", "hold_live"),
-        (Unpin(HoldId(session_id(1, 1), 1, 0)), "WrongShard", "own_shard"),
+        (Unpin(HoldId(session_id(1, 1), 1, 0)), "UnknownHold", "hold_live"),
         (Unpin(run), "AlreadyDone", "hold_live"),
         (Unpin(run._replace(ordinal=-1)), "AlreadyDone", "hold_live"),
         (Unpin(run._replace(ordinal=3)), "AlreadyDone", "hold_live"),
