@@ -111,6 +111,10 @@ def change(table: dict[Any, Any], key: Any, **fields: Any) -> None:
     table[key] = evolve(table[key], **fields)
 
 
+def edit_link(**fields: Any) -> Change:
+    return lambda state: setattr(state, "link", evolve(state.link, **fields))
+
+
 def edit(table: str, key: Any, **fields: Any) -> Change:
     return lambda state: change(getattr(state, table), key, **fields)
 
@@ -189,8 +193,8 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
         ("BYTES-1", "do not match", edit("copies", READ, checksums=checksums_of("B"))),
     ],
     invariants.check_no_order_before_registration: [
-        ("FENCE-1", "shard 0", edit("links", 0, number=1)),
-        ("FENCE-1", "shard 0", edit("links", 0, term=1)),
+        ("FENCE-1", "shard 0", edit_link(number=1)),
+        ("FENCE-1", "shard 0", edit_link(term=1)),
     ],
     invariants.check_pending_operations_can_finish: [
         ("ANSWER-1", "guards above", lambda state: state.guards.update({3: state.guards[0]})),
@@ -246,7 +250,7 @@ VALID_CHANGES: dict[str, tuple[Change, ...]] = {
     ),
     "recovered in two tiers": (assign("started", False), drop("moves", MOVED)),
     "spare without a move": (drop("moves", READ),),
-    "registered": (edit("links", 0, incarnation=1, term=1, number=1),),
+    "registered": (edit_link(incarnation=1, term=1, number=1),),
     "job waits for storage": (
         edit("jobs", FETCHED, retry_at=0),
         put("ops", 7, StorageOp(7, OpKind.VERIFY, FETCHED, DRAM, 0)),
