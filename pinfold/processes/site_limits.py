@@ -15,9 +15,9 @@ from pinfold.core.limits import PRIORITIES, UNLIMITED, TenantLimits
 from pinfold.core.plain import list_known_fields
 from pinfold.loops.roles import ADMIN
 from pinfold.settings.cells import Cells
-from pinfold.settings.files import read_text
 from pinfold.settings.keys import key_file_path, read_key, write_atomically
 from pinfold.settings.sources import ConfigError
+from pinfold.system.text_files import read_text
 
 LIMITS_NAME: Final = "limits.json"
 QUERY_MS: Final = 2_000

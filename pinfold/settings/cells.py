@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from pinfold.settings.addresses import CELL_PREFIX, normalize_address
-from pinfold.settings.files import check_last_line, describe_list_change, read_text
+from pinfold.settings.files import check_last_line, describe_list_change
+from pinfold.system.text_files import read_text
 from pinfold.system.watching import ChangeLog, WatchedFile
 
 Cells = dict[str, tuple[str, ...]]

@@ -1,42 +1,20 @@
 """Reading and replacing files that operators edit.
 
-Reads accept the encodings and line endings of common editors. Writes preserve access permissions.
+Writes preserve access permissions.
 """
 
 from __future__ import annotations
 
-import codecs
-import errno
 import os
 import re
 import shutil
 import tomllib
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from pinfold.system.text_files import read_text
 from pinfold.system.watching import SETTLE_NS
-
-FILE_BYTES_MAX: Final = 2**20
-
-
-def read_text(file: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
-    """Decode UTF-8, or UTF-16 with a byte-order mark, with any line ending.
-
-    Raises OSError, also for a file above `bytes_max`, or ValueError.
-    """
-    with file.open("rb") as stream:
-        raw = stream.read(bytes_max + 1)
-    if len(raw) > bytes_max:
-        raise OSError(errno.EFBIG, f"the file exceeds the limit of {bytes_max >> 20} MiB")
-    try:
-        text = raw.decode(
-            "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-        )
-    except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line} has an unknown encoding; save the file as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def check_last_line(text: str, previous: str) -> None:

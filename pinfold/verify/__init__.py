@@ -2,7 +2,7 @@
 
 - `checker`: model checker for bounded configurations of the production state machines
 - `machines`, `machine_*`: model checker for a user's own state machine
-- `input_files`: size limits for the files that these tools read
+- `input_files`: reading the files that users give to these tools
 - `simulator`: seeded simulation of whole clusters on virtual time, with fault injection
 - `history`: recording and linearizability checking of client histories
 - `mutants`: deliberate bugs that the checks must detect

@@ -1,25 +1,27 @@
-"""Size limits for the files that the verification tools read whole."""
+"""Reads and checks the files that users give to the verification tools."""
 
 from __future__ import annotations
 
-import errno
-import os
 from pathlib import Path
 from typing import Final
+
+from pinfold.system.text_files import UTF_16, check_size, find_encoding, read_text
 
 INPUT_BYTES_MAX: Final = 16 << 20
 
 
-def check_input_size(path: Path | str, bytes_max: int = INPUT_BYTES_MAX, read: int = 0) -> None:
-    """Raise `OSError` if a file's size, or the amount already `read` from it, is over the limit."""
-    if (read or os.path.getsize(path)) > bytes_max:
-        raise OSError(errno.EFBIG, f"the file exceeds the limit of {bytes_max >> 20} MiB")
-
-
 def read_input(path: Path) -> str:
-    """Read a UTF-8 file or pipe. Raises `OSError`, also if it is too large, or `UnicodeError`."""
-    check_input_size(path)
-    with path.open(encoding="utf-8-sig") as file:
-        text = file.read(INPUT_BYTES_MAX + 1)
-    check_input_size(path, read=len(text))
-    return text
+    """Read a file or pipe. Raises `OSError`, also if it is too large, or `UnicodeError`."""
+    return read_text(path, INPUT_BYTES_MAX)
+
+
+def check_python_file(path: Path) -> None:
+    """Raise `OSError` or `UnicodeError` if a file is too large, or in an encoding that Python
+    would only report as "null bytes".
+
+    Python decodes the file itself, because a source file can declare its encoding.
+    """
+    check_size(path.stat().st_size, INPUT_BYTES_MAX)
+    with path.open("rb") as file:
+        if find_encoding(file.peek()) == UTF_16:
+            raise UnicodeError("Python cannot run a file in UTF-16; save the file as UTF-8")

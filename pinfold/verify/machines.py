@@ -10,12 +10,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from attrs import define, field
 
 from pinfold.verify.checker.search import CheckOutcome
-from pinfold.verify.input_files import check_input_size
+from pinfold.verify.input_files import check_python_file
 from pinfold.verify.machine_heap import Heap
 from pinfold.verify.machine_replay import confirm_verdict
 from pinfold.verify.machine_search import STATES_MAX, LayoutMatters, MachineProblem, MachineSearch
@@ -176,7 +177,7 @@ def check_module(target: str, max_states: int = STATES_MAX) -> MachineResult:
         sys.path.insert(0, folder)
     try:
         if os.path.isfile(file := module if is_file else f"{module.replace('.', os.sep)}.py"):
-            check_input_size(file)
+            check_python_file(Path(file))
         names = runpy.run_path(module) if is_file else vars(import_module(module))
         local = os.path.abspath(module)
         if os.path.isfile(f"{local}.py") and not str(names.get("__file__")).startswith(local):

@@ -266,7 +266,7 @@ def test_unreadable_world_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "latin.toml").write_bytes(b"about = '\xe9'")
     (tmp_path / "folder.toml").mkdir()
     with pytest.raises(
-        WorldFileError, match=r"world latin can't be read: .*latin\.toml is not valid UTF-8"
+        WorldFileError, match=r"world latin can't be read: .*latin\.toml: line 1 has an unknown enc"
     ):
         load_world("latin", tmp_path)
     with pytest.raises(WorldFileError, match=r"world folder can't be read: .*Is a directory"):

@@ -1,4 +1,4 @@
-"""The verification tools refuse oversized files without reading them."""
+"""The verification tools refuse oversized files without reading them whole."""
 
 from pathlib import Path
 

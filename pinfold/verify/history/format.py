@@ -20,7 +20,8 @@ from typing import Any, Final, TextIO, get_origin, get_type_hints
 from attrs import asdict, define, field, fields
 
 from pinfold.core.errors import PinfoldError
-from pinfold.verify.input_files import INPUT_BYTES_MAX, check_input_size
+from pinfold.system.text_files import check_decoded, check_size, decode_stream, find_encoding
+from pinfold.verify.input_files import INPUT_BYTES_MAX
 
 HISTORY_BYTES_MAX: Final = 1 << 30
 VERSION: Final = 1
@@ -149,20 +150,21 @@ def _op_to_json(op: Op) -> dict[str, Any]:
 def load_history(path: Path) -> History:
     """Read a history from a file. Raises `BadHistory`."""
     try:
-        with path.open(encoding="utf-8-sig") as file:
+        check_size(path.stat().st_size, HISTORY_BYTES_MAX)
+        with path.open("rb") as raw, decode_stream(raw, find_encoding(raw.peek())) as file:
             return parse_history(_read_lines(file, path), str(path))
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, UnicodeError) as error:
         raise BadHistory(f"cannot read the history {path}: {error}") from None
 
 
 def _read_lines(file: TextIO, path: Path) -> Iterator[str]:
-    check_input_size(path, HISTORY_BYTES_MAX)
     read = 0
-    while line := file.readline(INPUT_BYTES_MAX + 1):
+    for number, line in enumerate(iter(lambda: file.readline(INPUT_BYTES_MAX + 1), ""), 1):
         if len(line) > INPUT_BYTES_MAX:
             raise BadHistory(f"{path}: a line exceeds the limit of {INPUT_BYTES_MAX >> 20} MiB")
         read += len(line)
-        check_input_size(path, HISTORY_BYTES_MAX, read)  # a pipe has no size
+        check_size(read, HISTORY_BYTES_MAX)  # a pipe has no size
+        check_decoded(line, number)
         yield line
 
 

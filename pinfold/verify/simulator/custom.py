@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from pinfold.core.errors import PinfoldError
-from pinfold.verify.input_files import check_input_size
+from pinfold.verify.input_files import check_python_file
 from pinfold.verify.simulator.actions import POOLS, Action
 from pinfold.verify.simulator.fault_actions import ACTIONS, FAULT_COUNTERS
 from pinfold.verify.simulator.model import Run
@@ -45,7 +45,7 @@ def register_custom_faults(path: Path | None) -> Iterator[dict[Action, int]]:
 
 def _load_faults(path: Path) -> dict[Action, int]:
     try:
-        check_input_size(path)
+        check_python_file(path)
         faults = runpy.run_path(str(path)).get("FAULTS")
     except Exception as error:
         raise BadFaults(f"cannot load {path}: {type(error).__name__}: {error}") from error

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
+from pinfold.system.text_files import read_text
+
 Config = dict[str, Any]
 
 FULL: Final = "full attention"
@@ -75,8 +77,9 @@ _ENCODER_FIELDS: Final = ("is_encoder_decoder", "cross_attention_layers")
 def read_config(path: Path) -> Config:
     """Return the language model's fields from a `config.json` or its folder. Raises ValueError."""
     try:
-        with (path / "config.json" if path.is_dir() else path).open("rb") as file:
-            config = json.loads(file.read(_CONFIG_BYTES_MAX))
+        file = path / "config.json" if path.is_dir() else path
+        # JSON's own rule also accepts UTF-32, and UTF-16 without a byte-order mark.
+        config = json.loads(read_text(file, _CONFIG_BYTES_MAX, json.detect_encoding))
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"expected 8b, 70b or a config.json: {error}") from None
     if not isinstance(config, dict):

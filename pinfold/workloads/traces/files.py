@@ -17,6 +17,7 @@ from itertools import count
 from typing import Any, Final
 
 from pinfold.core.errors import PinfoldError
+from pinfold.system.text_files import decode_stream, find_encoding
 
 LINE_BYTES_MAX: Final = 1 << 26
 """The longest accepted line: about ten million tokens as text, or three million 64-bit hashes."""
@@ -69,9 +70,7 @@ class BadRecord(Exception):
     """A line is invalid. The reader adds its number. The message never quotes a prompt."""
 
 
-def _decode_stream(
-    file: str, stream: BufferedReader, stack: ExitStack
-) -> tuple[TextIOWrapper, bool]:
+def _open_trace(file: str, stream: BufferedReader, stack: ExitStack) -> tuple[TextIOWrapper, bool]:
     """Detect a trace's compression and encoding, and whether it is one JSON array.
 
     An unsupported format raises a `TraceError` that names the format.
@@ -83,9 +82,7 @@ def _decode_stream(
     for magic, problem in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise TraceError(file, 0, problem)
-    encoding = (
-        "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    )
+    encoding = find_encoding(head)
     text = head.decode(encoding, "ignore").lstrip()
     is_array = bool(_ARRAY_START.match(text))
     if not is_array and _is_table(text):
@@ -93,7 +90,7 @@ def _decode_stream(
         has_prompts = "hash" in header or not rows.strip() or WORD.search(rows)
         problem = "is not JSON Lines: write one JSON object per line"
         raise TraceError(file, 0, problem if has_prompts else ONLY_LENGTHS)
-    return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape")), is_array
+    return stack.enter_context(decode_stream(stream, encoding)), is_array
 
 
 def _is_table(text: str) -> bool:
@@ -153,7 +150,7 @@ def read_lines(
         with ExitStack() as stack:
             raw = stack.enter_context(open(file, "rb"))
             file_bytes = os.fstat(raw.fileno()).st_size if raw.seekable() else 0
-            stream, is_array = _decode_stream(file, raw, stack)
+            stream, is_array = _open_trace(file, raw, stack)
             for number, line in _split_array(file, stream) if is_array else _split_lines(stream):
                 body = line.encode("utf-8", "surrogateescape")
                 if progress and file_bytes:
