@@ -102,7 +102,7 @@ plugins:
             show_if_no_docstring: true
             filters: ["!^_", "!^test_", "^__init__$"]
             members_order: source
-            heading_level: 2
+            heading_level: 3
             separate_signature: true
             show_signature_annotations: true
 

@@ -1,21 +1,4 @@
-"""A deterministic in-process cluster on virtual time, running the production state machines.
-
-```python
-from pinfold import ClientConfig
-from pinfold.core.client.calls import Ask
-from pinfold.core.commands import Status
-from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
-
-cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1", "n2")))
-cluster.add_client(ClientConfig("client/a", (DIRECTORY,), boot="a"))
-cluster.restart_node("n1")
-cluster.advance(5_000)
-assert len(cluster.call("client/a", Ask(Status("", ""))).value.nodes) == 2
-cluster.check()  # every invariant
-```
-
-The same seed and calls give identical results.
-"""
+"""A deterministic in-process cluster on virtual time, running the production state machines."""
 
 from __future__ import annotations
 
@@ -89,6 +72,22 @@ class EmbeddedCluster(VirtualTime):
 
     `tiers_of(node name)` supplies a node's tiers and `stores` the shared stores. By default no data
     is stored.
+
+    ```python
+    from pinfold import ClientConfig
+    from pinfold.core.client.calls import Ask
+    from pinfold.core.commands import Status
+    from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
+
+    cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1", "n2")))
+    cluster.add_client(ClientConfig("client/a", (DIRECTORY,), boot="a"))
+    cluster.restart_node("n1")
+    cluster.advance(5_000)
+    assert len(cluster.call("client/a", Ask(Status("", ""))).value.nodes) == 2
+    cluster.check()  # every invariant
+    ```
+
+    The same seed and calls give identical results.
     """
 
     def __init__(
