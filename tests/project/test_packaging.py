@@ -262,14 +262,8 @@ def list_reference_examples() -> set[str]:
     """Return the programs in the docstrings that the reference shows."""
     shown = [getattr(pinfold, name) for name in pinfold.__all__]
     for page in (ROOT / "docs" / "reference").glob("*.md"):
-        for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
-            shown.append(entry := pkgutil.resolve_name(name))
-            shown += [
-                value
-                for member, value in vars(entry).items()
-                if member in getattr(entry, "__all__", ())
-                or (inspect.isclass(value) and value.__module__ == name)
-            ]
+        names = re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)
+        shown += map(pkgutil.resolve_name, names)
     shown += [
         value
         for entry in shown
