@@ -20,7 +20,7 @@ from attrs import define, field
 from pinfold.engines.vllm.catalog import Catalog
 from pinfold.engines.vllm.hooks import find_starting_scheduler
 from pinfold.engines.vllm.model import require_vllm_attributes
-from pinfold.engines.vllm.request_lookup import RequestLookup
+from pinfold.engines.vllm.request_lookup import Phase, RequestLookup
 from pinfold.system.clock import monotonic
 
 FRONT_STEPS: Final = 2
@@ -66,7 +66,7 @@ class Renewals:
         self._catalog = catalog
         self._step_tokens = scheduler_config.max_num_batched_tokens
         self._slot_tokens = self._step_tokens / scheduler_config.max_num_seqs
-        """The least that a request takes of a step, as one of its `max_num_seqs`."""
+        """The minimum tokens charged per request: a step's budget divided by `max_num_seqs`."""
         self._block_tokens = max(group.tokens_per_block for group in groups)
         self._front_size = 0
         self._starts = 0
@@ -140,7 +140,7 @@ class Renewals:
             size += 1
             cache_tokens -= request.num_tokens - prefixes.add(lookup)
             if request.num_computed_tokens:  # it is loading, or has loaded
-                if lookup.is_released:
+                if lookup.phase is Phase.SPENT:
                     step_tokens -= self._count_step_tokens(request, request.num_computed_tokens)
                 continue
             held_tokens = lookup.count_held_tokens(block_pool)
