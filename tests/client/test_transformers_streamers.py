@@ -12,7 +12,7 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
 import pinfold
-from pinfold.engines.transformers import streams
+from pinfold.engines.transformers import streamers
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing.chaos.cluster import ChaosCluster
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
@@ -61,7 +61,7 @@ class Recorder:
 @pytest.fixture(name="patient_end")
 def patient_end_fixture(monkeypatch):
     """Let a store on a slow host finish before the stream's limit."""
-    monkeypatch.setattr(streams, "END_DELAY_MAX_S", 120)
+    monkeypatch.setattr(streamers, "END_DELAY_MAX_S", 120)
 
 
 def make_streamer(kind="TextIteratorStreamer", **options):
@@ -113,7 +113,7 @@ def test_only_the_end_waits_for_the_store(cache, monkeypatch):
     ("limit_s", "timeout_s"), [(0.01, None), (0.01, 600), (600, 0.02), (600, 0)]
 )
 def test_slow_store_goes_on_after_the_end(cache, monkeypatch, limit_s, timeout_s):
-    monkeypatch.setattr(streams, "END_DELAY_MAX_S", limit_s)
+    monkeypatch.setattr(streamers, "END_DELAY_MAX_S", limit_s)
     cached = make_prefix_cache(build_model("Llama-3"), cache)
     streamer = Recorder(timeout_s)
     waits = []
@@ -125,11 +125,13 @@ def test_slow_store_goes_on_after_the_end(cache, monkeypatch, limit_s, timeout_s
 
 
 def test_streamer_without_a_timeout_stays_in_the_callers_thread(cache, monkeypatch):
-    monkeypatch.setattr(streams, "END_DELAY_MAX_S", 0)
+    monkeypatch.setattr(streamers, "END_DELAY_MAX_S", 0)
     cached = make_prefix_cache(build_model("Llama-3"), cache)
     streamer = Recorder()
     del streamer.timeout
-    monkeypatch.setattr(streams, "Thread", lambda **_: pytest.fail("a thread could end the stream"))
+    monkeypatch.setattr(
+        streamers, "Thread", lambda **_: pytest.fail("a thread could end the stream")
+    )
     seen = []
     run_before_stores(monkeypatch, cache, lambda: seen.append(streamer.ended.is_set()))
     cached.generate(**OPTIONS, streamer=streamer)
@@ -139,7 +141,7 @@ def test_streamer_without_a_timeout_stays_in_the_callers_thread(cache, monkeypat
 @pytest.mark.parametrize("timeout_s", [None, "never", 0.001, 1, 2, 2.5, 60])
 def test_end_waits_at_most_two_seconds_and_less_than_the_timeout(monkeypatch, timeout_s):
     waits = []
-    with streams.delay_end_of_stream(Recorder(timeout_s)) as arguments:
+    with streamers.delay_end_of_stream(Recorder(timeout_s)) as arguments:
         delayed = arguments["streamer"]
         monkeypatch.setattr(delayed._released, "wait", waits.append)
         delayed.end()
@@ -188,7 +190,7 @@ def test_stream_ends_if_no_thread_can_start(cache, monkeypatch):
         def start(self):
             raise RuntimeError("can't create new thread at interpreter shutdown")
 
-    monkeypatch.setattr(streams, "Thread", Refused)
+    monkeypatch.setattr(streamers, "Thread", Refused)
     streamer = Recorder()
     seen = []
     run_before_stores(monkeypatch, cache, lambda: seen.append(streamer.ended.is_set()))

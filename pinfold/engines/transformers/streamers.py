@@ -1,4 +1,4 @@
-"""Delays the end of a stream until its call has stored.
+"""Wraps the streamer of a call to `generate`, so that its stream ends after the call has stored.
 
 A reader may close the cache or ask again as soon as its stream ends, but `generate` ends the stream
 before it returns the reply that is to be stored.
