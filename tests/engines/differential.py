@@ -106,7 +106,6 @@ class Scenario:
     seed: int
     variation: Variation
     references: References
-    connector_module: str = "pinfold.engines.vllm"
     patches: tuple = ()
     counts: dict = field(factory=lambda: {"answers": 0, "cached": 0, "ties": 0, "preemptions": 0})
     _rng: random.Random = field(init=False)
@@ -235,7 +234,6 @@ class Scenario:
         self._uuids = {}
         extra = extra | variation.extra | {"tier": engine.tier}
         transfer = make_kv_transfer_config(cluster.endpoint, **extra)
-        transfer["kv_connector_module_path"] = self.connector_module
         options = options | LAYOUTS[engine.layout] | engine.flags | {"kv_transfer_config": transfer}
         options |= TASK_OPTIONS.get(variation.task, {}) | ENGINE_OPTIONS.get(variation.family, {})
         if engine.layout == "pipeline" and not IS_NEWEST:

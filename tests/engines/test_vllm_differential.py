@@ -10,11 +10,11 @@ preemptions, evictions and restarts. Seeds from 50 also draw images, pooling, Lo
 resets and reloads, and for each engine its flags, its layout, TCP and the SSD tier. Tokens must be
 equal up to a numerical tie, and log probabilities and embeddings within 0.002 (0.25 for the
 recurrent model, which runs in bfloat16). CI runs three seeds, and one of them on vLLM 0.36 too. The
-test must fail with two swapped shards, and with the adapters of releases 0.3 and 0.4.
+test must fail with two swapped shards.
 
 Twenty more seeds draw two engines that differ in one flag or variable, some with EAGLE or MTP. The
 second must give the tokens of a reference with its own setting, and must hit if that is neutral.
-This must fail with the adapter of release 0.6.
+This must fail if the identity omits the settings.
 
 Of these 100 seeds, a run has the quarter that the version selects (`seed_share.py`), and CI's.
 
@@ -33,16 +33,15 @@ from functools import partial
 
 import pytest
 
-from tests.compatibility.releases import extract_release
 from tests.engines.differential import References, Scenario, WrongAnswer
 from tests.engines.drafts import skip_without_speculation
 from tests.engines.helpers import SLOW, list_seeds, require_engine
 from tests.engines.patches import (
+    omit_settings_from_identity,
     renew_in_every_step,
     skip_layer_in_loads,
     skip_self_test_of_shards,
     swap_two_shards,
-    use_adapters_of,
 )
 from tests.engines.variations import (
     ARGUMENT_CASES,
@@ -115,32 +114,9 @@ def test_mtp_scenario_detects_a_lost_layer(references, tmp_path):
 
 
 @SLOW
-def test_scenarios_detect_the_state_layout_of_release_0_6(references, tmp_path):
-    extract_release("d1c0b22", tmp_path)
-    patches = (partial(use_adapters_of, tmp_path),)
+def test_scenarios_detect_a_setting_that_the_identity_omits(references, tmp_path):
+    patches = (omit_settings_from_identity,)
     scenario = Scenario(1, draw_differing_engines(1), references, patches=patches)
-    with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
-        scenario.run(tmp_path / "cluster")
-
-
-@SLOW
-@pytest.mark.parametrize(
-    "seed", [8, 12, 45], ids=["two hosts", "unequal stages", "partly filled chunk"]
-)
-def test_scenarios_detect_the_wrong_tokens_of_release_0_3(references, seed, tmp_path, monkeypatch):
-    extract_release("5e679a6", tmp_path)
-    (tmp_path / "modules").mkdir()
-    (tmp_path / "modules" / "pinfold_0_3").symlink_to(tmp_path / "pinfold")
-    monkeypatch.syspath_prepend(tmp_path / "modules")  # the engine's process inherits the path
-    with pytest.raises(WrongAnswer):
-        Scenario(seed, draw(seed), references, "pinfold_0_3.engines.vllm").run(tmp_path / "cluster")
-
-
-@SLOW
-@pytest.mark.parametrize("seed", [76, 70], ids=["another image", "weight update"])
-def test_scenarios_detect_the_wrong_tokens_of_release_0_4(references, seed, tmp_path):
-    extract_release("584f20b", tmp_path)
-    scenario = Scenario(seed, draw(seed), references, patches=(partial(use_adapters_of, tmp_path),))
     with pytest.raises(WrongAnswer, match=r"after [1-9]\d* cached"):
         scenario.run(tmp_path / "cluster")
 

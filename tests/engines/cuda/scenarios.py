@@ -18,7 +18,7 @@ from vllm.v1.executor import multiproc_executor
 import pinfold
 from tests.engines.cuda.simulated_device import SimulatedDevice
 from tests.engines.forked import make_prompt
-from tests.engines.patches import lengthen_lookup_timeouts, use_adapters_of
+from tests.engines.patches import lengthen_lookup_timeouts
 from tests.support.embed_hosts import start_threads
 from tests.support.waiting import wait_until
 
@@ -105,9 +105,7 @@ def serve_prompt_twice(model, can_pin=True, **options):
 class SimulatedEngine:
     """An engine whose forward pass is only a time on a `SimulatedDevice`."""
 
-    def __init__(self, model, kv_cache_bytes=3 << 30, adapters=None, **options):
-        if adapters:
-            use_adapters_of(adapters, None)
+    def __init__(self, model, kv_cache_bytes=3 << 30, **options):
         lengthen_lookup_timeouts(None)
         multiproc_executor.get_mp_context = lambda: multiprocessing.get_context("fork")
         self.device = SimulatedDevice(kv_cache_bytes)

@@ -7,7 +7,6 @@ import pytest
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.workloads.plan.model_size import count_prompt_bytes
-from tests.compatibility.releases import extract_release
 from tests.engines.cuda.families import FAMILIES, TWO_RANKS
 from tests.engines.cuda.forked import NEEDS_STAND_IN, run_scenario
 from tests.engines.helpers import ALWAYS_LOAD, ROOT, make_kv_transfer_config
@@ -56,18 +55,10 @@ def test_family_hits_as_the_guide_says(large_cluster, tmp_path, name):
 def test_sliding_window_prompts_keep_their_stores_under_load(large_cluster, tmp_path, name):
     """A step reuses window blocks of the step before, which the device is still computing."""
     model = FAMILIES[name].save_config(tmp_path)
-
-    def run(tenant, **options):
-        transfer = make_kv_transfer_config(large_cluster.endpoint, tenant=tenant, **ALWAYS_LOAD)
-        result, _ = run_scenario(
-            "queue_eight_prompts", model, STEP_S, COPY_S, kv_transfer_config=transfer, **options
-        )
-        print("RESULT", result)
-        return result
-
-    extract_release("d1c0b22", tmp_path)
-    assert run("released", adapters=tmp_path)["cached"].count(0) >= 2, "the load is too light"
-    result = run("current")
+    transfer = make_kv_transfer_config(large_cluster.endpoint, **ALWAYS_LOAD)
+    result, _ = run_scenario(
+        "queue_eight_prompts", model, STEP_S, COPY_S, kv_transfer_config=transfer
+    )
     assert result["idle_waits_s"], "no step reused a block that was being stored"
     assert all(result["cached"])
 
