@@ -77,7 +77,7 @@ def make_busy_state() -> NodeState:
     change(state.copies, READ, checksums=checksums_of("A"))
     change(state.copies, SEALED, checksums=(1, 2), pending_seal=SEAL)
     change(state.copies, SPILLED, store=STORE)
-    state.sorted_ids = {0: [[READ, MOVED, SEALED], [FETCHED, RETIRED, RELEASED, QUEUED]]}
+    state.sorted_ids = [[READ, MOVED, SEALED], [FETCHED, RETIRED, RELEASED, QUEUED]]
     state.slots = {DRAM: SlotPool(13, (1 << 12,), 12, 2), SSD: SlotPool(7, (0b11 << 5,), 5, 1, 2)}
     state.quarantine = {C9: ((DRAM, ((10, 2),)), (SSD, ((4, 1),)))}
     state.lru[DRAM].update({READ: None, MOVED: None})
@@ -109,6 +109,10 @@ def make_busy_state() -> NodeState:
 
 def change(table: dict[Any, Any], key: Any, **fields: Any) -> None:
     table[key] = evolve(table[key], **fields)
+
+
+def edit_link(**fields: Any) -> Change:
+    return lambda state: setattr(state, "link", evolve(state.link, **fields))
 
 
 def edit(table: str, key: Any, **fields: Any) -> Change:
@@ -178,7 +182,7 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
     ],
     invariants.check_inventory_index: [
         ("INV-1", "sorted IDs", edit("copies", QUEUED, store=STORE)),
-        ("INV-1", "sorted IDs", lambda state: state.sorted_ids[0].reverse()),
+        ("INV-1", "sorted IDs", lambda state: state.sorted_ids.reverse()),
     ],
     invariants.check_freeing_is_final: [
         ("COPY-3", "copy job", put("jobs", RETIRED, CopyJob(RETIRED, b"m", 9, C9))),
@@ -189,8 +193,8 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
         ("BYTES-1", "do not match", edit("copies", READ, checksums=checksums_of("B"))),
     ],
     invariants.check_no_order_before_registration: [
-        ("FENCE-1", "shard 0", edit("links", 0, number=1)),
-        ("FENCE-1", "shard 0", edit("links", 0, term=1)),
+        ("FENCE-1", "shard 0", edit_link(number=1)),
+        ("FENCE-1", "shard 0", edit_link(term=1)),
     ],
     invariants.check_pending_operations_can_finish: [
         ("ANSWER-1", "guards above", lambda state: state.guards.update({3: state.guards[0]})),
@@ -246,7 +250,7 @@ VALID_CHANGES: dict[str, tuple[Change, ...]] = {
     ),
     "recovered in two tiers": (assign("started", False), drop("moves", MOVED)),
     "spare without a move": (drop("moves", READ),),
-    "registered": (edit("links", 0, incarnation=1, term=1, number=1),),
+    "registered": (edit_link(incarnation=1, term=1, number=1),),
     "job waits for storage": (
         edit("jobs", FETCHED, retry_at=0),
         put("ops", 7, StorageOp(7, OpKind.VERIFY, FETCHED, DRAM, 0)),
@@ -288,9 +292,9 @@ def test_fencing_tokens_may_only_advance(
     link: dict[str, int], fenced: tuple[bool, bool], invariant: str
 ) -> None:
     before = make_node_state(CONFIG)
-    change(before.links, 0, term=5, incarnation=5, number=5)
+    before.link = evolve(before.link, term=5, incarnation=5, number=5)
     after = before.copy()
-    change(after.links, 0, **link)
+    after.link = evolve(after.link, **link)
     before.fenced, after.fenced = fenced
     violated = ""
     try:
