@@ -8,6 +8,7 @@ component, and always leaves it. A stop is the same rule for a single state.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from attrs import define
@@ -157,25 +158,26 @@ def _has_fair_execution(graph: FairGraph, component: set[int]) -> bool:
 
 def _build_fair_cycle(graph: FairGraph, component: set[int], entry: int) -> list[Step]:
     """Return a fair cycle through `entry`, which is empty if an execution may stop there."""
+    find_enabled = cache(graph.find_fair_actions)
     owed = graph.find_fair_actions(entry)
     cycle: list[Step] = []
     state = entry
 
-    def list_settled(step: Step) -> set[str]:
-        """Return the owed actions that a step takes or disables."""
-        return (owed & {step.label}) | (owed - graph.find_fair_actions(step.target))
+    def takes_or_disables_owed_action(step: Step) -> bool:
+        return step.label in owed or not owed <= find_enabled(step.target)
 
     while owed:
-        cycle += _find_walk(graph, component, state, list_settled)
-        owed -= list_settled(cycle[-1])
-        state = cycle[-1].target
+        cycle += _find_walk(graph, component, state, takes_or_disables_owed_action)
+        label, state = cycle[-1]
+        owed.discard(label)
+        owed &= find_enabled(state)
     if state != entry:
         cycle += _find_walk(graph, component, state, lambda step: step.target == entry)
     return cycle
 
 
 def _find_walk(
-    graph: FairGraph, component: set[int], start: int, is_last: Callable[[Step], object]
+    graph: FairGraph, component: set[int], start: int, is_last: Callable[[Step], bool]
 ) -> list[Step]:
     """Return the shortest walk within a component whose last step satisfies `is_last`."""
     arrivals: dict[int, tuple[int, Step] | None] = {start: None}
