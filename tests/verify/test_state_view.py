@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import random
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.state_view import (
     build_state_view,
     find_shortest_counterexample,
+    list_steps,
     take_step,
 )
 from pinfold.verify.checker.world import World
@@ -39,7 +41,8 @@ def test_state_view_is_json_and_follows_world_steps(name: str) -> None:
         view = build_state_view(world, state)
         assert json.loads(json.dumps(view)) == view
         assert view["broken"] is None
-        steps = world.successors(state)
+        steps = list_steps(world, state)
+        assert Counter(steps) == Counter(world.successors(state))
         assert [step["fault"] for step in view["next"]] == [fault for _, fault, _ in steps]
         assert all(step["text"] and step["detail"] for step in view["next"])
         for step in view["next"]:
