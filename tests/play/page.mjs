@@ -146,7 +146,7 @@ export const scenarios = {
     const cases = {
       "world=held_group&fault=evicts_ignore_pins": /USE-1 requires: a pinned copy is not evicted/,
       "world=held_group&fault=evicts_ignore_refs": /HOLD-1 requires: a group with a ref is not evicted/,
-      "world=put_pin_move&fault=source_goes_at_the_commit": /the former owner is FREEING, not RETIRING/,
+      "world=put_pin_move&fault=source_goes_at_the_commit": /the former owner is FREEING, not RETIRING|copy 1 would be freed under a hold/,
     };
     for (const [position, rule] of Object.entries(cases)) {
       await open(page, position);

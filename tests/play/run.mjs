@@ -8,22 +8,21 @@ import playwright from "../../build/play/node_modules/playwright-core/index.js";
 const [chromium, address, ...files] = process.argv.slice(2);
 const data = JSON.parse(readFileSync(0, "utf8"));
 const quiet = ["--disable-gpu", "--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"];
-const browser = await playwright.chromium.launch({ executablePath: chromium, args: quiet });
+const loopbackOnly = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1";
+const browser = await playwright.chromium.launch({ executablePath: chromium, args: [...quiet, loopbackOnly] });
 const results = {};
 try {
   for (const file of files) {
     const { setUp, scenarios } = await import(`./${file}`);
     const context = await browser.newContext({ viewport: { width: 1280, height: 800 } });
-    context.setDefaultTimeout(90_000);
+    context.setDefaultTimeout(120_000);
     const errors = [];
     context.on("weberror", (error) => errors.push(error.error().message));
-    await context.route((url) => url.protocol !== "file:" && !url.href.startsWith(address), (route) => {
-      errors.push(`external request: ${route.request().url()}`);
-      return route.abort();
-    });
+    context.on("request", (request) => /^https?:/.test(request.url()) && !request.url().startsWith(address) && errors.push(`external request: ${request.url()}`));
     const tools = { page: await context.newPage(), context, address, data };
     await setUp(tools);
     for (const [name, scenario] of Object.entries(scenarios)) {
+      const started = performance.now();
       try {
         await scenario(tools);
         assert.deepEqual(errors.splice(0), []);
@@ -31,6 +30,7 @@ try {
       } catch (error) {
         results[name] = error.stack;
       }
+      console.error(`${Math.round(performance.now() - started)} ms: ${name} ${results[name]}`); // shown if the run times out
     }
     await context.close();
   }

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -101,6 +102,10 @@ class PageHandler(SimpleHTTPRequestHandler):
             missing, path = match.groups()
             path += ".missing" * path.endswith(f"/{missing}")
         return super().translate_path(path)
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # a scenario leaves a page during its downloads
+            super().handle()
 
     def log_message(self, *arguments: Any) -> None:
         pass

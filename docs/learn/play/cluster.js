@@ -43,7 +43,7 @@ export class ClusterView {
       const attributes = { class: "letter", title: message.about.replaceAll("`", ""), disabled: !deliver, onclick: deliver };
       return message.to === address && make("button", attributes, `\u2709 ${message.kind}`);
     });
-    return make("div", {}, letters.filter(Boolean).sort((a, b) => a.textContent.localeCompare(b.textContent)));
+    return make("div", {}, letters);
   }
 
   #renderCopy(place, copy, ...details) {

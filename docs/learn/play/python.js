@@ -1,12 +1,11 @@
 // Calls the functions of one module of `pinfold.verify.playground`, in a web worker of its own.
 export class Python {
-  #worker = new Worker("worker.js", { type: "module" });
+  #worker;
   #calls = new Map();
   #callCount = 0;
-  #module;
 
   constructor(module) {
-    this.#module = module;
+    this.#worker = new Worker("worker.js", { type: "module", name: module });
     /** Resolves when Python has loaded, and rejects if it cannot. */
     this.ready = new Promise((resolve, reject) => {
       this.#worker.onerror = (event) => reject(new Error(event.message ?? "worker.js was not downloaded"));
@@ -26,7 +25,7 @@ export class Python {
     const revoke = () => ticket && URL.revokeObjectURL(ticket);
     if (signal?.aborted) revoke();
     signal?.addEventListener("abort", revoke);
-    this.#worker.postMessage({ number, module: this.#module, name, args, hasReport: Boolean(onProgress), ticket });
+    this.#worker.postMessage({ number, name, args, hasReport: Boolean(onProgress), ticket });
     return new Promise((resolve, reject) => this.#calls.set(number, { resolve, reject, onProgress })).finally(revoke);
   }
 

@@ -1,4 +1,4 @@
-// Runs Python in a web worker, so that the page never blocks. `python.js` is the other side.
+// Runs Python in a web worker, so that the page never blocks. `python.js` is the other side, and names the worker after its module.
 const fail = (error) => postMessage({ failure: error.message });
 
 // Pyodide waits forever if its WebAssembly cannot be downloaded, so every download is watched here.
@@ -10,7 +10,7 @@ async function fetchWatched(url, options) {
     return new Response(await response.arrayBuffer(), response);
   } catch (error) {
     fail(new Error(`${String(url).split("/").pop()} was not downloaded (${error.message})`));
-    throw error;
+    return new Promise(() => {}); // the page has been told, and Pyodide would only add errors of its own
   }
 }
 
@@ -23,7 +23,7 @@ async function loadPython() {
   ]);
   self.fetch = fetchUnwatched;
   python.unpackArchive(archive, "xztar");
-  return python;
+  return { python, module: python.pyimport(`pinfold.verify.playground.${self.name}`) };
 }
 const loaded = loadPython();
 loaded.then(() => postMessage({ ready: true }), fail);
@@ -41,15 +41,14 @@ function isWanted(ticket) {
   }
 }
 
-onmessage = async ({ data: { number, module, name, args, hasReport, ticket } }) => {
-  const python = await loaded;
+onmessage = async ({ data: { number, name, args, hasReport, ticket } }) => {
+  const { python, module } = await loaded;
   const report = (progress) => {
     postMessage({ number, progress });
     return !ticket || isWanted(ticket);
   };
   try {
-    const call = python.pyimport(`pinfold.verify.playground.${module}`)[name];
-    const text = call(...args.map((each) => python.toPy(each)), ...(hasReport ? [report] : []));
+    const text = module[name](...args.map((each) => python.toPy(each)), ...(hasReport ? [report] : []));
     postMessage({ number, result: JSON.parse(text) });
   } catch (error) {
     postMessage({ number, error: { name: error.type ?? error.name, message: error.message } });

@@ -40,7 +40,7 @@ FAULT_FREE_STATES_MAX: Final = 1_000
 PROGRESS_STATES: Final = 50
 """The states that a search expands between two reports of its progress."""
 _COPY_ID: Final = re.compile(r"\bc\d+\.\d+\.\d+")
-_HOLD_ID: Final = re.compile(r"\bh\d+\.\d+\.\d+(?= )")
+_HOLD_ID: Final = re.compile(r"\bh\d+\.\d+\.\d+")
 
 
 class BadPosition(Exception):
@@ -189,7 +189,7 @@ def _describe_violation(
     if broken:
         is_deadlock = broken["outcome"] == "DEADLOCK"
         stuck = list_stuck_work([describe_cluster(world, state)]) if is_deadlock else []
-        return broken | {"stuck": stuck}
+        return broken | {"what": _HOLD_ID.sub("a hold", broken["what"]), "stuck": stuck}
     # A step that violates an invariant is shown once the trace has come to it.
     with suppress(InvariantViolation):
         if livelock := find_livelock(world, state, LIVELOCK_STATES_MAX):
@@ -242,4 +242,4 @@ def _replace_ids(world: World, states: Sequence[State], text: str) -> str:
                 name_copy(copy_id)
     for client, session in zip(world.participants.clients, world.step_cache.sessions, strict=True):
         text = re.sub(rf"\bsession {session}\b", f"the session of {client}", text)
-    return _HOLD_ID.sub("a hold", _COPY_ID.sub(lambda match: name_copy(match[0]), text))
+    return _COPY_ID.sub(lambda match: name_copy(match[0]), text)
