@@ -8,7 +8,6 @@ import runpy
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
-from enum import Enum
 from importlib import import_module
 from typing import Any, Final
 
@@ -29,17 +28,8 @@ ProgressHook = Callable[[int], object]
 """Receives the number of states found so far, once per state. It may raise to end the search."""
 
 
-class _Omitted(Enum):
-    """The default of `initial`, for which None is a valid state."""
-
-    OMITTED = "omitted"
-
-    def __repr__(self) -> str:
-        return "..."
-
-
 def check_machine(
-    initial: Any = _Omitted.OMITTED,
+    initial: Any = ...,
     successors: Callable[[Any], Iterable[tuple[str, Any]]] | None = None,
     invariants: Iterable[Callable[[Any], bool | None]] = (),
     *,
@@ -82,7 +72,7 @@ def check_machine(
 
 
 def _refuse_bad_combination(initial: Any, successors: Any, options: MachineOptions) -> None:
-    has_initial = initial is not _Omitted.OMITTED
+    has_initial = initial is not ...  # None is a valid state
     if is_machine(initial) and isinstance(successors, Iterable):
         raise BadMachine("pass a transitions.Machine's invariants by keyword: `invariants=[...]`")
     if options.initial_states is not None:
@@ -196,7 +186,7 @@ def check_loaded_module(
     if successors is not None and options.get("initial_states") is not None:
         if initial is not successors and initial is not options["initial_states"]:
             raise BadMachine(f"with `initial_states`, check {module}:successors instead of {name}")
-        initial = _Omitted.OMITTED
+        initial = ...
     elif initial is successors:
         raise BadMachine("name the initial state, or put `initial_states` in `check_options`")
     checked = read_options(names.get("invariants", ()), max_states=max_states, **options)
