@@ -175,6 +175,7 @@ def forget_to_return(state):
         ({"initial_states": [Machine()]}, "cannot list machines"),
         ({"initial_states": None}, "pass an initial state"),
         ({"initial": None}, "not both"),
+        ({"successors": [holds]}, "pass an initial state and `successors`"),
     ],
 )
 def test_bad_argument_is_refused(options, message):
@@ -230,6 +231,13 @@ def test_final_state_is_a_normal_end_only_for_all_models():
     assert not check_machine(machine, eventually=[lambda _: False])
     result = check_machine(machine, initial_states=[{"model[1].state": "stuck"}], deadlocks=True)
     assert (result.outcome, result.steps) == ("DEADLOCK", ["model[0].go"])
+
+
+def test_goal_that_moves_the_model_does_not_hide_a_deadlock():
+    states = ["a", "stuck", {"name": "done", "final": True}]
+    machine = Machine(states=states, initial="a", transitions=[["go", "a", "stuck"]])
+    result = check_machine(machine, deadlocks=True, goal=lambda model: not model.to_done())
+    assert result.outcome == "DEADLOCK"
 
 
 @pytest.mark.parametrize(

@@ -201,6 +201,14 @@ def test_invariant_may_assert_instead_of_returning():
     assert result.what.startswith("is_small: AssertionError('too large")
 
 
+def test_invariant_that_asserts_may_also_return_false():
+    def is_small(number):
+        assert number >= 0
+        return number < 6
+
+    assert check_machine(0, count_to_five, [is_small]).what == "is_small: returned False"
+
+
 @pytest.mark.parametrize("verdict", [None, "too large", (each for each in [False])])
 def test_invariant_without_a_verdict_is_refused(verdict):
     with pytest.raises(BadMachine, match="must return True or False"):
