@@ -9,9 +9,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any, Final
 
-from pinfold.verify.input_files import check_input_size
+from pinfold.verify.input_files import check_python_file
 from pinfold.verify.machine_heap import Heap
 from pinfold.verify.machine_options import STATES_MAX, MachineOptions, read_options
 from pinfold.verify.machine_results import MachineResult
@@ -149,7 +150,7 @@ def load_module(module: str) -> dict[str, Any]:
         sys.path.insert(0, folder)
     try:
         if os.path.isfile(file := module if is_file else f"{module.replace('.', os.sep)}.py"):
-            check_input_size(file)
+            check_python_file(Path(file))
         names = runpy.run_path(module) if is_file else vars(import_module(module))
         local = os.path.abspath(module)
         if os.path.isfile(f"{local}.py") and not str(names.get("__file__")).startswith(local):

@@ -99,6 +99,13 @@ def test_incomplete_search_does_not_pass(name):
     assert "depth 2000" in check_machine(initial_states=[0, -5000], **options).what
 
 
+def test_incomplete_transitions_machine_gets_advice():
+    machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "a", "b"]])
+    result = check_machine(machine, eventually=[holds], max_states=1)
+    assert result.outcome == "INCOMPLETE"
+    assert result.what.endswith("faster to check as a `successors` function")
+
+
 @pytest.mark.parametrize("endless", [count, lambda: repeat(0)])
 def test_endless_initial_states_are_incomplete(endless):
     result = check_machine(initial_states=endless(), successors=follow("0 a 0"), sometimes=[holds])
