@@ -99,6 +99,13 @@ def test_incomplete_search_does_not_pass(name):
     assert "depth 2000" in check_machine(initial_states=[0, -5000], **options).what
 
 
+def test_incomplete_transitions_machine_gets_advice():
+    machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "a", "b"]])
+    result = check_machine(machine, eventually=[holds], max_states=1)
+    assert result.outcome == "INCOMPLETE"
+    assert result.what.endswith("faster to check as a `successors` function")
+
+
 @pytest.mark.parametrize("endless", [count, lambda: repeat(0)])
 def test_endless_initial_states_are_incomplete(endless):
     result = check_machine(initial_states=endless(), successors=follow("0 a 0"), sometimes=[holds])
@@ -175,6 +182,7 @@ def forget_to_return(state):
         ({"initial_states": [Machine()]}, "cannot list machines"),
         ({"initial_states": None}, "pass an initial state"),
         ({"initial": None}, "not both"),
+        ({"successors": [holds]}, "pass an initial state and `successors`"),
     ],
 )
 def test_bad_argument_is_refused(options, message):
@@ -230,6 +238,13 @@ def test_final_state_is_a_normal_end_only_for_all_models():
     assert not check_machine(machine, eventually=[lambda _: False])
     result = check_machine(machine, initial_states=[{"model[1].state": "stuck"}], deadlocks=True)
     assert (result.outcome, result.steps) == ("DEADLOCK", ["model[0].go"])
+
+
+def test_goal_that_moves_the_model_does_not_hide_a_deadlock():
+    states = ["a", "stuck", {"name": "done", "final": True}]
+    machine = Machine(states=states, initial="a", transitions=[["go", "a", "stuck"]])
+    result = check_machine(machine, deadlocks=True, goal=lambda model: not model.to_done())
+    assert result.outcome == "DEADLOCK"
 
 
 @pytest.mark.parametrize(
