@@ -193,8 +193,8 @@ CORRUPTIONS: dict[invariants.NodeCheck, list[tuple[Any, ...]]] = {
         ("BYTES-1", "do not match", edit("copies", READ, checksums=checksums_of("B"))),
     ],
     invariants.check_no_order_before_registration: [
-        ("FENCE-1", "shard 0", edit_link(number=1)),
-        ("FENCE-1", "shard 0", edit_link(term=1)),
+        ("FENCE-1", "before the registration", edit_link(number=1)),
+        ("FENCE-1", "before the registration", edit_link(term=1)),
     ],
     invariants.check_pending_operations_can_finish: [
         ("ANSWER-1", "guards above", lambda state: state.guards.update({3: state.guards[0]})),
