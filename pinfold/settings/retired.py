@@ -23,8 +23,7 @@ def migrate_settings_file(tables: dict[str, Any]) -> int:
     if group_blocks and _find_spelling(node, "group") not in node:
         blocks = _get_section(tables, "blocks")
         size = blocks.get(_find_spelling(blocks, "bytes"), SCHEMA["blocks"]["bytes"].default)
-        block_bytes = size if isinstance(size, int) else parse_size_bytes(str(size))
-        node["group"] = f"{group_blocks * block_bytes}B"
+        node["group"] = f"{group_blocks * parse_size_bytes(str(size))}B"
 
     directory = _get_section(tables, "directory")
     placement = _find_spelling(directory, "placement")

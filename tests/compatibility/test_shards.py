@@ -1,7 +1,6 @@
 """The data that release 0.2 stored as the second of two shards, on a node that served both."""
 
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -16,7 +15,9 @@ from pinfold.core.ids import Tier
 
 step, endpoint = sys.argv[1:]
 with pinfold.connect(endpoint) as cache:
+    deadline = time.monotonic() + 60
     while not any(node.ready for node in cache.status().nodes):
+        assert time.monotonic() < deadline, "the node has not joined"
         time.sleep(0.05)
     for number in range(16):
         key = pinfold.Key("t", "m", "r", pinfold.Layout(), str(number), 1)
@@ -43,7 +44,8 @@ def run_step(tree, step, endpoint):
 @pytest.mark.parametrize("old", ["0.2"], indirect=True)
 def test_each_shard_opens_with_its_own_number(old, tmp_path, monkeypatch):
     monkeypatch.setenv("PINFOLD_DIRECTORY_NODE_LEASE", LONG_LEASE)
-    folders = [f"--data={Path(tmp_path, str(shard))}" for shard in (0, 1)]
+    monkeypatch.setenv("PINFOLD_DIRECTORY_CLUSTER", "both")
+    folders = [f"--data={tmp_path}/{shard}" for shard in (0, 1)]
     with ExitStack() as stack:
         endpoints = []
         for shard, folder in enumerate(folders):

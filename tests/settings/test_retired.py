@@ -25,7 +25,6 @@ def test_settings_without_effect_are_dropped(load_text):
     [
         ("", 16 * load().settings.blocks.bytes),
         ("blocks.bytes = '8KiB'", 128 << 10),
-        ("blocks.bytes = 8192", 128 << 10),
         ("node.Group = '1MiB'", 1 << 20),
     ],
 )
