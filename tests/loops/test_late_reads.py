@@ -17,7 +17,7 @@ from pinfold.core.events import WorkFailed
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Heartbeat, Part
-from pinfold.core.requests import GIVEN_UP, NodeRefused, Read
+from pinfold.core.requests import GIVEN_UP, QUEUED, NodeRefused, Read
 from pinfold.loops.logs import make_log
 from pinfold.loops.node.flow_control import FlowControl
 from pinfold.loops.node.loop import NodeLoop
@@ -60,7 +60,6 @@ class HungNode:
             unreachable=list,
             take_problems=list,
             unsent_bytes=dict,
-            protocol_version_of=len,
             ready_fds=(),
         )
         self.storage = SimpleNamespace(
@@ -95,7 +94,8 @@ class HungNode:
         self.loop.run_once()
 
     def list_refused(self):
-        return [each.token for each in self.sent if type(each) is NodeRefused]
+        refused = [each for each in self.sent if type(each) is NodeRefused]
+        return [each.token for each in refused if each.refusal.check != QUEUED]
 
     def list_abandoned(self):
         return [
