@@ -120,7 +120,9 @@ async function check() {
     showProgress();
     showResult(await python.call("check_source", [editor.getText()], { onProgress }));
   } catch (error) {
-    if (running === own) showResult({ outcome: "ERROR", text: error.message });
+    if (running !== own) return;
+    stop(); // the code may have ended Python itself
+    showResult({ outcome: "ERROR", text: error.message });
   }
 }
 

@@ -149,6 +149,7 @@ function renderEvents(world, page, take) {
   fill($("fault-steps"), events.filter((step) => step.fault).map((step) => renderButton(step)));
   const budgets = Object.entries(world.faults).map(([fault, name]) => `${name} (${page.cluster.budgets[fault]})`);
   $("budgets").textContent = budgets.length ? `Still allowed: ${budgets.join(", ")}.` : `This world has none. The world "${nameWorld(worlds[0])}" has lost messages and crashes.`;
+  $("faults").hidden = Boolean(page.violation?.last); // the trace ends here
   $("violation").hidden = !page.violation;
   fill($("violation"), page.violation && renderViolation(page.violation));
 }
