@@ -117,8 +117,7 @@ def test_group_id_hashes_the_root_and_then_all_fields(root, deprecated, hashed):
 
 def test_manifest_hashes_the_algorithm_sizes_and_checksums():
     digest = blake2b(b"('xxh3', (1, 2), (3, 4))", digest_size=16, person=b"pinfold-manif-2")
-    for algorithm in ("xxh3", Layout(checksum="xxh3")):
-        assert ids.manifest_hash(algorithm, (1, 2), (3, 4)) == digest.digest()
+    assert ids.manifest_hash("xxh3", (1, 2), (3, 4)) == digest.digest()
 
 
 def test_session_id_holds_a_shard_and_51_bits_of_revision():

@@ -206,7 +206,6 @@ def test_accepted_replica_is_awaited_and_uses_an_attempt() -> None:
         ("load", make_awaited("loaded"), NO_COPY, CORRUPT, ("seek", 3)),
         ("load", make_awaited("gone"), NO_COPY, None, ("seek", 3)),
         ("load", make_awaited("timeout"), NO_COPY, None, ("load", 2)),
-        ("load", Refusal("BadRequest"), NO_COPY, None, ("seek", 3)),
     ],
 )
 def test_successful_load_resets_attempts_unless_corrupt(step, answer, copy, rotten, expected):

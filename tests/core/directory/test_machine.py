@@ -23,7 +23,7 @@ QUERY = Status(CLIENT, "q")
 
 def test_blank_store_starts_at_time_one() -> None:
     assert Directory.blank("s").meta == Meta("s", 0, 1, 0, 0, 1)
-    assert Directory.blank("s", 4_095, 4_096).meta == Meta("s", 4_095, 4_096, 0, 0, 1)
+    assert Directory.blank("s", 4_095).meta == Meta("s", 4_095, 4_096, 0, 0, 1)
 
 
 def test_damaged_store_and_unknown_event_are_rejected() -> None:
@@ -40,7 +40,7 @@ def test_damaged_store_and_unknown_event_are_rejected() -> None:
 
 
 def test_start_claims_the_next_term_and_keeps_the_first_cluster_id() -> None:
-    directory = Directory(DirectoryConfig(), Directory.blank("s", 1, 2))
+    directory = Directory(DirectoryConfig(), Directory.blank("s", 1))
     ready = directory.start(7, 4, "c")
     meta = Meta("s", 1, 2, 5, 0, 1)
     assert ready.persist == (
@@ -56,7 +56,7 @@ def test_start_claims_the_next_term_and_keeps_the_first_cluster_id() -> None:
 
 
 def test_restore_continues_beyond_the_bound_and_persists_it_last() -> None:
-    directory = Directory(DirectoryConfig(), Directory.blank("s", 1, 2))
+    directory = Directory(DirectoryConfig(), Directory.blank("s", 1))
     ready = directory.restore(7, 500, cluster="c")
     meta = directory.state.meta
     assert (evolve(meta, revision=0), meta.revision >= 500) == (Meta("s", 1, 2, 501, 0, 1), True)

@@ -624,7 +624,7 @@ def test_started_put_returns_its_ticket_and_throttled_put_is_counted() -> None:
     d.state.tenants["t"] = TenantLimits("t", write_bytes_per_s=BLOCK)
     d.create("a")
     assert (d.state.pacer.tickets, d.state.pacer.throttled) == ({}, {})
-    assert summarize(d.execute(Create(sized_spec("b")))) == ("NoSpace", "tenant_limit", 900)
+    assert summarize(d.execute(Create(sized_spec("b")))) == ("RateLimited", "tenant_limit", 900)
     assert summarize(d.execute(Create(sized_spec("c", 3)))) == ("TooLarge", "group_slots", 0)
     assert d.state.pacer.throttled == {"t": 2}
 

@@ -165,9 +165,6 @@ def test_status_hides_stuck_node_operations_from_tenants(world: TwoTenants) -> N
 
 
 def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
-    """An older client does not set `wait` in `Create`. It gets `NoSpace`, a refusal that it
-    retries.
-    """
     world = DirectoryHarness(N1)
     world.execute(commands.SetLimits("t", write_bytes_per_s=4_096))
     world.tick(100)  # accumulate the burst allowance
@@ -178,7 +175,9 @@ def test_write_rate_limit_refuses_creates_but_does_not_count_dry_runs() -> None:
         is None
     )
     world.put("A")
-    assert world.expect_refusal(commands.Create(make_spec("B")), "NoSpace").retry_after_ms == 900
+    assert (
+        world.expect_refusal(commands.Create(make_spec("B")), "RateLimited").retry_after_ms == 900
+    )
     assert (
         world.expect_refusal(
             commands.Create(make_spec("C"), wait=True), "RateLimited"

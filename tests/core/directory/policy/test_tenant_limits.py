@@ -105,10 +105,10 @@ def put(ctx: StepContext, name: str, tenant: str = "t", **more: Any) -> Any:
 def test_puts_start_in_order_after_a_burst() -> None:
     ctx = make_paced()
     assert [put(ctx, "a"), put(ctx, "b"), put(ctx, "x", "u")] == [None] * 3
-    assert put(ctx, "c") == ("NoSpace", "tenant_limit", 100)
+    assert put(ctx, "c") == ("RateLimited", "tenant_limit", 100)
     assert put(ctx, "d", wait=True) == ("RateLimited", "tenant_limit", 200)
     ctx.now += 99
-    assert put(ctx, "c") == ("NoSpace", "tenant_limit", 1)
+    assert put(ctx, "c") == ("RateLimited", "tenant_limit", 1)
     ctx.now += 1
     assert (put(ctx, "c"), ctx.state.pacer.paced) == (None, {"t": (NOW + 300) * MS})
 
@@ -129,7 +129,7 @@ def test_put_that_would_time_out_reserves_nothing(
     write_ms: int, busy_ms: int, reserved: bool, retry_ms: int
 ) -> None:
     ctx = make_paced(busy_ms)
-    assert put(ctx, "a", write_ms=write_ms) == ("NoSpace", "tenant_limit", retry_ms)
+    assert put(ctx, "a", write_ms=write_ms) == ("RateLimited", "tenant_limit", retry_ms)
     assert list(ctx.state.pacer.tickets.values()) == [NOW + busy_ms] * reserved
     assert ctx.state.pacer.paced == {"t": (NOW + busy_ms + 100 * reserved) * MS}
 
