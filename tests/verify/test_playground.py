@@ -140,6 +140,11 @@ def test_search_tries_faults_only_after_it_has_found_nothing():
     assert without_faults["states"] < with_faults["states"]
 
 
+def test_report_is_named_after_its_fact():
+    (found,) = search("lost_messages", "two_owners")
+    assert found["last"] == "directory receives: CopyDone"
+
+
 def test_stopped_search_leaves_the_world_usable():
     expected = search("lost_messages", "")
     page._build_world.cache_clear()
