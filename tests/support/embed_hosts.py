@@ -21,6 +21,7 @@ from pinfold.embed import (
     ServingThread,
     serve,
 )
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -99,7 +100,13 @@ def start_threads(*pools: Any, **clock: Any) -> Iterator[tuple[Any, ...]]:
     with ExitStack() as stack:
         for each in endpoints.values():
             stack.enter_context(ServingThread(each, lambda to, data: endpoints[to].receive(data)))
-        stack.enter_context(cache).wait_for_nodes(*[node.address for node in nodes])
+        stack.enter_context(cache)
+        if clock:  # it may stand still, and `wait_for_nodes` would then ask only once
+            wait_until(
+                lambda: sum(line.ready for line in cache.status().nodes) == len(nodes),
+                "the nodes are ready",
+            )
+        cache.wait_for_nodes(*[node.address for node in nodes])
         yield cache, *nodes
 
 
