@@ -10,6 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from pinfold.client.runner import CallRunner
+from pinfold.client.writer import SteppedWriter
 from pinfold.core.client.calls import Done
 from pinfold.loops.client.future import CallFuture
 
@@ -50,3 +51,13 @@ async def run_in_thread(function: Callable[[], T]) -> T:
 async def await_call(runner: CallRunner, answer: CallFuture) -> Done:
     """Await a call of `runner`, and abandon it if the task is canceled."""
     return await await_shielded(asyncio.wrap_future(answer), lambda: runner.abandon_call(answer))
+
+
+async def abort_write(writer: SteppedWriter) -> None:
+    """Do what `writer.abort` does, without blocking a thread. A cancellation waits for it."""
+
+    async def take_steps() -> None:
+        for answer in writer.iter_abort_steps():
+            await asyncio.gather(asyncio.wrap_future(answer), return_exceptions=True)
+
+    await await_shielded(asyncio.ensure_future(take_steps()))

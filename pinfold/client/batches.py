@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, Final, Generic, TypeVar, cast
@@ -13,7 +13,6 @@ from pinfold.core.client.calls import Failed, GetChunks, GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.state import ClientConfig
 from pinfold.loops.client.future import CallFailed
-from pinfold.system.clock import monotonic_ms
 
 T = TypeVar("T")
 LOAD_CHUNKS_MAX: Final = 128
@@ -44,9 +43,14 @@ class RequestBatch(Generic[T]):
     """
 
     def __init__(
-        self, requests: Sequence[Request[T]], local: list[T | None], log: RefusalLog
+        self,
+        requests: Sequence[Request[T]],
+        local: list[T | None],
+        log: RefusalLog,
+        clock_ms: Callable[[], int],
     ) -> None:
         self._log = log
+        self._clock_ms = clock_ms
         self.results = cast("list[T | CallFailed]", list(local))
         positions = [position for position, got in enumerate(local) if got is None]
         self._remote = [requests[position] for position in positions]
@@ -56,12 +60,12 @@ class RequestBatch(Generic[T]):
         self, config: ClientConfig, timeout_ms: int
     ) -> Iterator[tuple[list[Request[Any]], int]]:
         """Yield the calls to run together, and their timeout. `record` must follow each round."""
-        started_ms = monotonic_ms()
+        started_ms = self._clock_ms()
         remaining_ms = timeout_ms
         for requests in split_by_staged_bytes(self._remote):
             # The rate limit counts the read of each group as a call.
             yield (requests if config.calls_per_s else _join_reads(requests)), remaining_ms
-            remaining_ms = max(1, started_ms + timeout_ms - monotonic_ms())
+            remaining_ms = max(1, started_ms + timeout_ms - self._clock_ms())
 
     def record(self, calls: Sequence[Request[Any]], outcomes: Sequence[Any]) -> None:
         for call, outcome in zip(calls, outcomes, strict=True):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Self
 
 from pinfold.backends.tiers.slab import Pieces
-from pinfold.client.awaiting import run_in_thread
+from pinfold.client.awaiting import abort_write, await_call, await_shielded, run_in_thread
 from pinfold.client.writer import SteppedWriter
 from pinfold.core.answers import Created
 from pinfold.core.client.calls import PutDone
@@ -36,14 +37,9 @@ class _ReservedBlocks:
         """As `PoolView.pages`."""
         return self._view.pages
 
-    def _seal(self) -> PutDone:
+    def _end_writing(self) -> None:
         finish = partial(self._view.finish_writing, self._copy)
         self._writer.adopt_blocks(run_to_completion(finish))
-        return self._writer.seal()
-
-    def _abort(self) -> None:
-        self._view.release()
-        self._writer.abort()
 
 
 class Reservation(_ReservedBlocks):
@@ -51,11 +47,13 @@ class Reservation(_ReservedBlocks):
 
     def seal(self) -> PutDone:
         """End the access to the blocks, and wait until the group is readable."""
-        return self._seal()
+        self._end_writing()
+        return self._writer.seal()
 
     def abort(self) -> None:
         """End the access to the blocks, and free them. Does nothing after `seal`."""
-        self._abort()
+        self._view.release()
+        self._writer.abort()
 
     def __enter__(self) -> Self:
         return self
@@ -69,11 +67,20 @@ class AsyncReservation(_ReservedBlocks):
 
     async def seal(self) -> PutDone:
         """End the access to the blocks, and wait until the group is readable."""
-        return await run_in_thread(self._seal)
+        return await await_shielded(asyncio.ensure_future(self._seal()))
+
+    async def _seal(self) -> PutDone:
+        await run_in_thread(self._end_writing)
+        sealed = self._writer.submit_seal(self._writer.make_seal_op())
+        done: PutDone = (await await_call(self._writer.runner, sealed)).value
+        return done
 
     async def abort(self) -> None:
         """End the access to the blocks, and free them. Does nothing after `seal`."""
-        await run_in_thread(self._abort)
+        try:
+            await run_in_thread(self._view.release)
+        finally:
+            await abort_write(self._writer)
 
     async def __aenter__(self) -> Self:
         return self
