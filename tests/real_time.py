@@ -44,6 +44,7 @@ TESTS_BY_REASON = {
         "tests/embed/test_suite.py",
         "tests/processes/test_chaos_kit.py",
         "tests/processes/test_chaos_own_system.py",
+        "tests/processes/test_chaos_workers.py",
     ),
 }
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from pinfold.system.clock import monotonic
 from pinfold.testing.chaos.bypass import BypassLog
-from pinfold.testing.chaos.reach import USED_FILE
+from pinfold.testing.chaos.reach import USED_FILE, RelayLog
 from pinfold.testing.chaos.relay import HOST, REFUSAL_S, Relay, Route
 from pinfold.testing.chaos.resources import install_thread_limit
 from pinfold.testing.chaos.rules import POLL_S, Rules
@@ -64,6 +64,7 @@ class Agent(Resolver):
     def __init__(self, rules: Rules, name: str) -> None:
         self._rules = rules
         self._name = name
+        self._relay_log = RelayLog(rules.folder)
         # By process ID, because a forked child needs its own relay thread.
         self._relays: dict[int, Relay] = {}
         self._lock = Lock()
@@ -79,6 +80,7 @@ class Agent(Resolver):
             self._relays.pop(os.getpid()).close()
 
     def get_relay_port(self, source: str, target: str, port: int) -> int:
+        self._relay_log.record(source, target)
         with self._lock:
             if self._closed:
                 return port

@@ -44,6 +44,7 @@ class Rules:
     """
 
     def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self._file = folder / "rules.json"
         with (folder / "stamp").open("a+b") as file:
             file.truncate(_STAMP_BYTES)
