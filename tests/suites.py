@@ -22,6 +22,8 @@ EXTENDED_TESTS = (
     "tests/backends/test_tier_bucket.py",
     "tests/backends/test_tier_remote.py::test_processes_use_shared_store_concurrently",
     "tests/client/test_client_cluster.py::test_killing_a_reader_or_node_never_yields_wrong_bytes",
+    "tests/settings/test_policies.py::test_cluster_runs_custom_policies",
+    "tests/settings/test_policies.py::test_directory_names_the_policy_that_it_cannot_import",
     "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     # Tests of the verification tools and the conformance suites.
     "tests/backends/test_store_kit.py",

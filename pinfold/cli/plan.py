@@ -18,6 +18,7 @@ from pinfold.cli.trace_options import (
 )
 from pinfold.cli.workloads import RUN_OPTION, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
+from pinfold.settings.policies import FUNCTION_FORM, load_eviction_policy
 from pinfold.workloads.plan.capacity import CapacityPlan, ChunkedTrace, make_capacity_plan
 from pinfold.workloads.plan.engine_caches import PREFIX, ROUTINGS, STICKY, Engines
 from pinfold.workloads.plan.sessions import Sessions, find_sessions
@@ -41,9 +42,10 @@ from pinfold.workloads.plan.sessions import Sessions, find_sessions
 )
 @click.option(
     "--policy",
-    type=click.Choice(sorted(POLICIES)),
+    metavar="POLICY",
     multiple=True,
-    help=f"Repeatable. By default {ADAPTIVE}, lru and lfu.",
+    help=f"Eviction policy: {', '.join(POLICIES)} or {FUNCTION_FORM}; repeatable. By default "
+    f"{ADAPTIVE}, lru and lfu.",
 )
 @RUN_OPTION
 @click.option("--requests", type=POSITIVE, metavar="N", help="Read only the first N requests.")
@@ -76,6 +78,8 @@ def run_plan_command(
     check_report_folder(report)
     if (engines is None) != (engine_cache is None) or (routing and not engines):
         raise click.UsageError("to model the engines, pass both --engines and --engine-cache")
+    for name in policy:
+        load_eviction_policy(name, "--policy")  # before the trace, which takes long to read
     chunked = TraceOptions.take_from(values).load_trace(trace, requests)
     check_chunks(trace, chunked, capacity)
     sessions = find_sessions(chunked.requests, chunked.summary.session_fields, engines or 1)
@@ -103,8 +107,10 @@ def _choose_routing(routing: str | None, trace: ChunkedTrace, sessions: Sessions
 def _format_plan(plan: CapacityPlan) -> list[str]:
     lines = plan.format_summary()
     for table in plan.list_tables():
+        rows = plan.format_table(table)
+        widths = [max(10, len(heading)) for heading in rows[0]]
         lines += ["", table.title]
-        lines += [" ".join(f"{cell:>10}" for cell in row) for row in plan.format_table(table)]
+        lines += [" ".join(map(str.rjust, row, widths)) for row in rows]
     return lines
 
 
