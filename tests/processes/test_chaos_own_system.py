@@ -176,6 +176,7 @@ def test_failure_shows_the_timeline_the_logs_and_the_condition():
             port = find_free_port()
             app = cluster.spawn("app", [sys.executable, "-S", "-c", SERVER, port], port=port)
             cluster.wait_until(app.read_log_tail)
+            cluster.address("app")
             with cluster.latency("app", "client", ms=5):
                 cluster.kill("app")
             cluster.wait_until(lambda: app.alive, 1)
