@@ -61,7 +61,7 @@ def add_trace_options(command: F) -> F:
             "--chars-per-token",
             float,
             "N",
-            f"The estimate for text without --tokenizer.  [default: {CHARS_PER_TOKEN:g}]",
+            f"UTF-8 bytes per token, without --tokenizer.  [default: {CHARS_PER_TOKEN:g}]",
         ),
         ("--tokenizer", str, "PATH|NAME", "The Hugging Face tokenizer for a log of text."),
         (
@@ -219,7 +219,7 @@ def _list_assumptions(
         yield f"Each hash covers {requests[0].block_tokens:,} tokens."
     if hasher.has_estimated:
         yield (
-            f"Tokens are an estimate, at {hasher.chars_per_token:g} characters each. Pass "
+            f"Tokens are an estimate, at {hasher.chars_per_token:g} UTF-8 bytes each. Pass "
             "--tokenizer to count them."
         )
     if any(request.delay_ms is not None for request in requests):

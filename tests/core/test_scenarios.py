@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.core.errors import InvariantViolation
+from pinfold.system.text_files import read_text
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.play import IMPOSSIBLE
 from pinfold.verify.checker.world_file import load_world
@@ -77,7 +78,7 @@ def test_transcript_replays_unchanged(path: Path, record: bool) -> None:
 @pytest.mark.parametrize("path", COUNTEREXAMPLES, ids=lambda path: path.stem)
 def test_counterexample_fails_under_its_mutant(path: Path) -> None:
     """Replay each counterexample under its mutant, without a search, and expect a violation."""
-    text = path.read_text(encoding="utf-8")
+    text = read_text(path)
     invariant = re.search(r"^# (?:SAFETY: ([A-Z]+-\d)|(?:DEADLOCK|LIVENESS): )", text, re.MULTILINE)
     assert invariant is not None, "the second line must name the violated property"
     with planted(path.stem), pytest.raises(InvariantViolation) as violation:
@@ -103,7 +104,7 @@ def test_model_checker_reproduces_stored_counterexample(mutant: str) -> None:
     The transcript passes without the mutant, fails with it, and equals the stored file.
     """
     path = FOLDER / "explorer" / f"{mutant}.txt"
-    stored = path.read_text(encoding="utf-8")
+    stored = read_text(path)
     world = next(
         block.script[0].split()[1]
         for block in parse_transcript(stored)
@@ -133,7 +134,7 @@ def test_required_transcripts_exist() -> None:
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_transcript_has_title_and_ends_quiescent(path: Path) -> None:
-    text = path.read_text(encoding="utf-8")
+    text = read_text(path)
     assert text.startswith("# ")
     blocks = parse_transcript(text)
     assert blocks[-1].script[-1] == "rest"
@@ -166,6 +167,20 @@ def test_changed_transcript_fails_until_rerecorded(tmp_path: Path) -> None:
     check_transcript(path, record=True)
     assert path.read_text() == SMALL_TRANSCRIPT
     check_transcript(path, record=False)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["  \n", "\r\n"])
+def test_transcript_may_come_from_any_editor(tmp_path: Path, encoding: str, line_end: str) -> None:
+    path = tmp_path / "little.txt"
+    path.write_bytes(SMALL_TRANSCRIPT.replace("\n", line_end).encode(encoding))
+    check_transcript(path, record=False)
+    assert parse_transcript(read_text(path)) == parse_transcript(SMALL_TRANSCRIPT)
+
+
+def test_transcript_without_a_world_is_refused() -> None:
+    with pytest.raises(ValueError, match="starts with one of world"):
+        replay_transcript("put A n1\n")
 
 
 def test_transcript_replay_is_deterministic() -> None:

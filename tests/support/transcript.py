@@ -116,6 +116,7 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
 )
+from pinfold.system.text_files import read_text
 from pinfold.verify.checker.play import Replay
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.simulator.run import ScenarioRunner
@@ -124,6 +125,7 @@ from tests.model_based.models import MODELS
 from tests.support.node_harness import block_content, checksums_of, manifest_of
 from tests.support.transcript_cluster import DIRECTORY, Packet, TranscriptCluster, find_copy_by_name
 
+FIRST_VERBS = "world", "explore", "simulate", "model"
 BLOCKS = 2
 LEASE_MS = 600_000
 COMMAND_TYPES = {
@@ -141,10 +143,15 @@ class TranscriptBlock:
     output: list[str]
 
 
+def _strip_line_ends(text: str) -> str:
+    """Remove the trailing spaces and carriage returns that an editor may leave."""
+    return "".join(f"{line.rstrip()}\n" for line in text.splitlines())
+
+
 def parse_transcript(text: str) -> list[TranscriptBlock]:
     """Split a transcript into blocks at blank lines. A block without `----` has no output."""
     blocks = []
-    for paragraph in text.strip("\n").split("\n\n"):
+    for paragraph in _strip_line_ends(text).strip("\n").split("\n\n"):
         lines = paragraph.strip("\n").split("\n")
         separator = lines.index("----") if "----" in lines else len(lines)
         blocks.append(TranscriptBlock(lines[:separator], lines[separator + 1 :]))
@@ -174,7 +181,7 @@ def replay_transcript(text: str) -> list[TranscriptBlock]:
 
 def check_transcript(path: Path, record: bool) -> None:
     """Replay a transcript file and assert that its output matches, or rewrite it if `record`."""
-    text = path.read_text(encoding="utf-8")
+    text = _strip_line_ends(read_text(path))
     actual = format_transcript(replay_transcript(text))
     if record:
         path.write_text(actual, encoding="utf-8")
@@ -206,6 +213,8 @@ class TranscriptRunner:
         verb = VERBS.get(words[0])
         if isinstance(self.world, Replay | ScenarioRunner | ModelReplay):
             self.world.execute_line(words)
+        elif self.world is None and words[0] not in FIRST_VERBS:
+            raise ValueError(f"a scenario starts with one of {', '.join(FIRST_VERBS)}: {words}")
         elif verb is not None:
             verb(self, words[1:])
         else:

@@ -531,8 +531,8 @@ def test_history_file_round_trips(tmp_path: Path) -> None:
             "invoke must be of type int",
         ),
         (
-            ['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": "x"}'],
-            "return must be a number or null",
+            ['{"history": 1}', '{"client": "a", "op": "pin", "invoke": 1, "return": 2.0}'],
+            "return must be an integer or null",
         ),
         (
             [

@@ -5,6 +5,8 @@ import json
 import pytest
 
 from pinfold.cli.root import run
+from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.workloads.plan.cache_model import make_group_ids, simulate_prefix_hit_lengths
 
 
 @pytest.fixture(name="trace")
@@ -50,6 +52,8 @@ def test_plan_prints_table_and_writes_plot(trace, capsys, tmp_path, model):
         ("--chunk-tokens 24", "not a multiple"),
         ("--chunk-tokens 1024", "no prompt fills a chunk"),
         ("--block-tokens 512", "2 blocks of 512 tokens, but hash_ids has 48"),
+        ("--policy lruu", "--policy must be one of adaptive, lru"),
+        ("--policy no_module:mine", "cannot import it"),
         ("--capacity 1MiB", "at least one chunk (32MiB)"),
     ],
 )
@@ -65,3 +69,38 @@ def test_plan_needs_block_size_if_it_cannot_be_inferred(tmp_path, capsys):
     assert "pass --block-tokens" in capsys.readouterr().err
     assert run(["plan", str(path), "--block-tokens", "256"]) == 0
     assert "50.0% usable hits" in capsys.readouterr().out
+
+
+@pytest.fixture(autouse=True)
+def forget_custom_policy():
+    yield
+    POLICIES.pop(f"{__name__}:evict_newest", None)
+
+
+def evict_newest(candidate, now_ms, weights):
+    return (-candidate.last_touch,)
+
+
+@pytest.mark.parametrize("parallel_from", [1, 1_000])
+def test_plan_runs_a_custom_policy(trace, query, monkeypatch, parallel_from):
+    """LRU never hits in a cycle that does not fit, while this policy keeps its first prompts."""
+    monkeypatch.setattr("pinfold.workloads.plan.capacity.PARALLEL_CHUNKS", parallel_from)
+    mine = f"{__name__}:evict_newest"
+    plan = query("plan", trace, "--capacity=224MiB", "--run=2", "--policy=lru", "--policy", mine)
+    (row,) = plan["rows"]
+    assert row["hit_rates"]["lru"] == 0
+    assert row["hit_rates"][mine] >= 0.4
+
+
+def test_custom_policy_sees_only_the_least_recently_used_groups():
+    """It would evict each new prompt at once, but the newest are outside its window."""
+    chains = [make_group_ids([number]) for number in [*range(2_000), *range(1_400, 2_000), 0]]
+    hits = list(simulate_prefix_hit_lengths(chains, 1_000, f"{__name__}:evict_newest"))
+    assert hits[2_000:] == [1] * 601
+
+
+@pytest.mark.parametrize(
+    ("text", "tokens"), [("abcd", 1_000), ("缓存命中", 3_000), ("a\ud83d", 1_000)]
+)
+def test_tokens_are_estimated_from_utf8_bytes(save, query, text, tokens):
+    assert query("plan", save({"prompt": text * 1_000}))["prompt_tokens"] == tokens

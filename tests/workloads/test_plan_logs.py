@@ -58,7 +58,7 @@ def test_repeated_request_hits_in_each_format(save, query, tmp_path, record):
     plan = query("plan", save(record, record), "--report", page)
     assert (plan["chunks"], plan["unbounded_hit_rate"]) == (4, 0.5)
     assert SECRET not in str(plan) + page.read_text()
-    assert ("4 characters" in page.read_text()) == (SECRET in str(record))
+    assert ("4 UTF-8 bytes" in page.read_text()) == (SECRET in str(record))
 
 
 @pytest.mark.parametrize(

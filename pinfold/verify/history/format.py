@@ -206,7 +206,7 @@ def _parse_op(document: dict[str, Any], line: int, location: str) -> Op:
         raise BadHistory(f"{location}: missing fields: {', '.join(missing)}")
     returned = document.pop("return", None)
     if returned is not None and type(returned) is not int:
-        raise BadHistory(f"{location}: return must be a number or null")
+        raise BadHistory(f"{location}: return must be an integer or null")
     for name, value in document.items():
         kind = _TYPES.get(name)
         if kind is None:
