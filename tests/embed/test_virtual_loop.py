@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 from pinfold import MisuseError
+from pinfold.embed import DirectoryEndpoint, serve
 from pinfold.testing import VirtualCluster, VirtualTimeError
 
 
@@ -274,6 +275,20 @@ def test_sockets_and_subprocesses_are_refused():
         run(asyncio.start_server(print, "127.0.0.1"))
     with pytest.raises(VirtualTimeError, match="subprocess_exec"):
         run(asyncio.create_subprocess_exec("true"))
+
+
+def test_application_cannot_serve_endpoints_or_stop_the_loop():
+    async def serve_directory():
+        await asyncio.create_task(serve(DirectoryEndpoint(), print))
+
+    async def stop_loop():
+        asyncio.get_running_loop().stop()
+        await asyncio.sleep(1)
+
+    with pytest.raises(VirtualTimeError, match="add_node"):
+        run(serve_directory())
+    with pytest.raises(VirtualTimeError, match="stopped the event loop"):
+        run(stop_loop())
 
 
 def test_misuse_of_run_is_explained():
