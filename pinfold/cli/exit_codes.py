@@ -27,7 +27,7 @@ MEANINGS: Final = {
 MODULES: Final = (
     "pinfold.core.errors",
     "pinfold.loops.client.future",
-    "pinfold.settings.sources",
+    "pinfold.settings.errors",
     "pinfold.settings.keys",
     "pinfold.backends.base",
     "pinfold.backends.tier",
