@@ -1,14 +1,16 @@
 """The faults of `VirtualCluster`, and the endpoints' waits on its clock."""
 
 import asyncio
+import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from pinfold import CallFailed, ConnectionEnded
+from pinfold import CallFailed, ConnectionEnded, WorldError
 from pinfold.embed import BlockingClientEndpoint, DictStore, EndpointStopped, ServingThread
+from pinfold.embed.servers import get_pool_guards
 from pinfold.testing import Faults, VirtualCluster
-from tests.support.embed_hosts import HookedStore, make_key
+from tests.support.embed_hosts import HookedStore, make_key, start_threads
 from tests.support.waiting import wait_until
 
 KEY = make_key("prompt")
@@ -191,7 +193,9 @@ def test_abort_waits_only_briefly_for_the_directory(cluster, cache, timeout_ms, 
 
 def test_close_returns_when_the_pins_are_released(cluster, cache):
     cluster.run(cache.put_cache(KEY, [b"kv"], keep_pin=True))
+    started_ms = cluster.now_ms
     cluster.run(cache.close())
+    assert cluster.now_ms - started_ms < 10
     assert cache.stopped
     assert cluster.run(cluster.add_client("other").status()).holds == 0
 
@@ -211,6 +215,39 @@ def test_blocking_client_waits_on_its_own_clock():
         wait_until(skip_ten_minutes, "the wait ends")
     assert isinstance(waiting.exception(), TimeoutError)
     assert now_ms[0] >= 3_600_000
+
+
+def test_blocking_call_gives_up_on_an_unstepped_client_by_its_clock():
+    times_ms = itertools.count(0, 600_000)
+    cache = BlockingClientEndpoint(clock_ms=lambda: next(times_ms))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(cache.step).result()
+    with pytest.raises(WorldError, match="not responding"):
+        cache.status(timeout_ms=3_600_000)
+
+
+def test_blocking_reservation_waits_for_the_nodes_late_order(monkeypatch):
+    with start_threads(bytearray(1 << 16)) as (cache, node):
+        held = []
+        guards = get_pool_guards(node)
+        when_reserved = guards.when_reserved
+
+        def deliver_on_wait(*arguments):
+            reserved = when_reserved(*arguments)
+
+            def wait(timeout_s):
+                monkeypatch.undo()
+                while held:
+                    node.receive(held.pop(0))
+                return type(reserved).wait(reserved, timeout_s)
+
+            reserved.wait = wait
+            return reserved
+
+        monkeypatch.setattr(node, "receive", held.append)
+        monkeypatch.setattr(guards, "when_reserved", deliver_on_wait)
+        with cache.reserve(node, KEY, 4096) as reservation:
+            assert reservation.seal().created
 
 
 def test_exception_gets_the_timeline():

@@ -244,6 +244,12 @@ def test_blocking_call_is_interrupted(is_in_executor):
         run(main(), block_s=0.2)
 
 
+def test_run_leaves_no_watchdog():
+    run(asyncio.sleep(0))
+    names = [thread.name for thread in threading.enumerate()]  # noqa: TID251  # it counts none
+    assert "pinfold-watchdog" not in names
+
+
 def test_new_thread_fails_the_run_even_if_the_error_is_swallowed():
     async def main():
         with suppress(Exception):
