@@ -217,7 +217,8 @@ def test_blocking_client_waits_on_its_own_clock():
     assert now_ms[0] >= 3_600_000
 
 
-def test_blocking_call_gives_up_on_an_unstepped_client_by_its_clock():
+def test_blocking_call_gives_up_on_an_unstepped_client_by_its_clock(monkeypatch):
+    monkeypatch.setattr("pinfold.client.runner.GRACE_MS", 1)  # no step confirms the cancellation
     times_ms = itertools.count(0, 600_000)
     cache = BlockingClientEndpoint(clock_ms=lambda: next(times_ms))
     with ThreadPoolExecutor(1) as pool:

@@ -24,7 +24,7 @@ trap 'exit 0' TERM
 worker='trap "" TERM; touch "$0/$$.pid"; exec sleep 600'
 env -i PATH="$PATH" sh -c "$worker" "$0" &  # only its group shows whose it is
 setsid sh -c "$worker" "$0" &  # only its environment does
-parent='trap : TERM; setsid sh -c "$1" "$0" & wait; wait'
+parent='setsid sh -c "$1" "$0" & wait'
 env -i PATH="$PATH" sh -c "$parent" "$0" "$worker" &  # only its parent does
 until rm "$0/crash" 2>/dev/null; do sleep 0.05; done
 exit 1
@@ -154,6 +154,8 @@ def test_fault_need_not_reach_a_server_that_it_does_not_name(cluster):
     cluster.address("db")
     cluster.partition("client").heal()
     cluster.partition("job", "client").heal()
+    with pytest.raises(ClusterError, match="no effect on helper,"):
+        cluster.partition("job").heal()
     cluster.partition(["db", "helper"])
     with pytest.raises(ClusterError, match="no effect on helper,"):
         cluster.stop()
