@@ -17,7 +17,7 @@ pytest.importorskip("obstore")
 
 import pinfold
 from pinfold.backends.tier import TierCorrupt, TierIo
-from pinfold.backends.tiers import bucket, objects
+from pinfold.backends.tiers import bucket, staged
 from pinfold.backends.tiers.bucket import BucketStore
 from pinfold.backends.tiers.filetier import partial_file_name, published_file_name
 from pinfold.backends.tiers.memory_tier import MemoryTier
@@ -128,7 +128,7 @@ class TestCompressedBucket(TestBucket):
 
 
 def test_large_object_is_disk_staged_and_read_in_parallel(bucket_url, monkeypatch):
-    monkeypatch.setattr(objects, "STAGED_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(staged, "STAGED_BYTES_MAX", 1 << 20)
     store = BucketStore(bucket_url)
     sample = make_sample(1, (2 << 20,) * 16)
     Suite.write(store, sample)
