@@ -3,7 +3,8 @@
 import pytest
 
 from pinfold import Layout
-from pinfold.client.buffers import to_host_buffers
+from pinfold.client.buffers import REUSED_STAGING_BYTES, ReadTarget, to_host_buffers
+from pinfold.transport.buffers import BufferPool, buffer_address
 
 
 @pytest.mark.parametrize(
@@ -29,3 +30,36 @@ def test_flat_view_is_not_copied():
     memory = bytearray(8)
     [buffer] = to_host_buffers([memoryview(memory)], Layout())
     assert buffer.obj is memory
+
+
+@pytest.fixture
+def empty_pool(monkeypatch):
+    monkeypatch.setattr("pinfold.transport.buffers.BUFFER_POOL", BufferPool(1 << 20))
+
+
+@pytest.mark.usefixtures("empty_pool")
+@pytest.mark.parametrize("kind", ["array", "arrays", "tensor", "tensors"])
+@pytest.mark.parametrize("rows", [0, 3, 10_000])
+def test_staging_memory_is_reused_only_after_its_last_view(kind, rows):
+    numpy = pytest.importorskip("numpy")
+    convert = pytest.importorskip("torch").from_numpy if "tensor" in kind else numpy.asarray
+
+    def make_block(seed):
+        whole = numpy.random.default_rng(seed).integers(0, 999, (2, rows, 2, 4), "int16")[:, :, 0]
+        return (tuple(map(convert, whole)) if kind.endswith("s") else convert(whole)), whole
+
+    layout = Layout("int16")
+    (first, first_values), (second, second_values) = make_block(1), make_block(2)
+    [kept] = to_host_buffers([first], layout)
+    [dropped] = to_host_buffers([second], layout)
+    assert (bytes(kept), bytes(dropped)) == (first_values.tobytes(), second_values.tobytes())
+    if not rows:
+        return
+    address = buffer_address(dropped)
+    del dropped
+    target = ReadTarget([second], layout)
+    [staging] = target.make_views([len(kept)])
+    assert buffer_address(staging) == address or len(kept) not in REUSED_STAGING_BYTES
+    staging[:] = kept
+    target.flush_staging([staging])
+    assert (second_values == first_values).all()
