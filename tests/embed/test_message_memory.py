@@ -1,0 +1,113 @@
+"""An endpoint reuses the memory of dropped messages, and a load fills its buffers as they come."""
+
+import random
+
+import pytest
+
+from pinfold import CallFailed
+from pinfold.client.calls import make_get_into_request
+from pinfold.client.chains import make_load_requests
+from pinfold.core.evolve import evolve
+from pinfold.core.requests import Blocks
+from pinfold.embed import ClientEndpoint, decode, encode, message_memory
+from pinfold.embed.message_memory import MessageMemory
+from tests.support.embed_hosts import SteppedHost, make_key, start_threads
+from tests.support.measuring import trace_memory
+
+MIB = 1 << 20
+KEY = make_key("a", 8)
+BLOCKS = [bytes([number + 1]) * MIB for number in range(8)]
+
+
+class LargeHost(SteppedHost):
+    pool_bytes = 16 * MIB
+
+
+@pytest.mark.parametrize("keep", [bytes, memoryview, lambda data: memoryview(data)[5:9]])
+def test_kept_messages_never_change_and_have_their_own_hash(monkeypatch, keep):
+    monkeypatch.setattr(message_memory, "REUSED_BYTES_MIN", 100)
+    monkeypatch.setattr(message_memory, "KEPT_BYTES_MAX", 5_000)
+    rng = random.Random(1)
+    memory = MessageMemory()
+    kept = []
+    for _ in range(1_000):
+        pieces = [rng.randbytes(20), memoryview(rng.randbytes(rng.choice([9, 900, 950, 6_000])))]
+        expected = b"".join(pieces)
+        data = memory.join(pieces)
+        assert (type(data), data, hash(data)) == (bytes, expected, hash(expected))
+        if rng.random() < 0.2:
+            kept.append((keep(data), keep(expected)))
+        del data
+    assert all(actual == expected for actual, expected in kept)
+
+
+@pytest.mark.own_process
+def test_memory_is_reused_and_bounded(monkeypatch):
+    monkeypatch.setattr(message_memory, "KEPT_BYTES_MAX", 4 * MIB)
+    memory = MessageMemory()
+    with trace_memory() as traced:
+        for _ in range(9):
+            memory.join([b"head", BLOCKS[0]])
+    assert traced.peak_bytes < 1.5 * MIB
+    with trace_memory() as traced:
+        held = [memory.join([b"head", BLOCKS[0]]) for _ in range(9)]
+        held.append(memory.join(BLOCKS))
+        held.clear()
+    assert 2.5 * MIB < traced.kept_bytes < 4.5 * MIB
+
+
+@pytest.mark.own_process
+def test_closed_endpoints_keep_no_messages():
+    pool = bytearray(16 * MIB)
+    buffers = [bytearray(MIB) for _ in BLOCKS]
+    with start_threads(bytearray(MIB)) as (cache, _):  # imports what is loaded lazily
+        cache.put_cache(make_key("warm"), [b"k"])
+    with trace_memory() as traced, start_threads(pool) as (cache, _node):
+        cache.put_cache(KEY, BLOCKS)
+        cache.get_into(KEY, buffers)
+    assert buffers == BLOCKS
+    assert traced.kept_bytes < MIB, "the endpoints still exist, but not their messages"
+
+
+@pytest.mark.own_process
+def test_load_holds_only_the_messages_in_flight():
+    host = LargeHost()
+    chain = [make_key(number) for number in range(12)]
+    for key in chain:
+        host.put(key, BLOCKS[:1])
+    client = host.add(ClientEndpoint("c2", clock_ms=host.clock_ms, flight_bytes_max=2 * MIB))
+    buffers = [[bytearray(MIB)] for _ in chain]
+    with trace_memory() as traced:
+        loads = [client.submit(each.op) for each in make_load_requests(chain, buffers)]
+        host.advance(1_000)
+        assert all(load.result(0) for load in loads)
+    assert buffers == [BLOCKS[:1]] * 12
+    assert traced.peak_bytes < 5 * MIB
+
+
+def test_cancelled_read_leaves_its_buffer_alone():
+    host = SteppedHost()
+    host.put(key := make_key("a"), [b"kv"])
+    read = host.client.submit(make_get_into_request(key, buffer := bytearray(2), "").op)
+    for endpoint in (host.client, host.endpoints["w1"]):
+        for address, data in endpoint.step():
+            host.deliver(address, data)
+    assert host.client._mailbox.inbox, "the blocks have arrived"
+    poll = host.client._mailbox.poll
+    host.client._mailbox.poll = lambda *_: read.cancel() and poll()  # as another thread may
+    host.client.step()
+    assert buffer == bytes(2)
+
+
+def test_block_that_is_damaged_behind_the_nodes_check_fails_its_read():
+    class DamagingHost(SteppedHost):
+        def deliver(self, address, data):
+            source, message = decode(data, address)
+            if isinstance(message, Blocks):
+                data = encode(evolve(message, data=(b"KV",)), source, address)
+            super().deliver(address, data)
+
+    host = DamagingHost()
+    host.put(key := make_key("a"), [b"kv"])
+    with pytest.raises(CallFailed, match="Corrupt"):
+        host.call(make_get_into_request(key, bytearray(2), "").op)
