@@ -19,7 +19,7 @@ Tiers never wait for capacity and never retry: the node state machine makes thos
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar, Protocol
 
@@ -227,6 +227,35 @@ class FolderTier(ByteTier, Protocol):
 
         Without `verify_bytes`, check at most names, lengths and headers; `load` verifies blocks.
         """
+        ...
+
+
+class BlobStore(Protocol):
+    """A key-value store, of which `BlobTier` makes a disk tier or a shared store.
+
+    Several threads call it at once. Each call must see the puts and deletions that have returned,
+    also those of other nodes. A method may raise any exception, and `put` should raise `TierFull`
+    if there is no space. Keys are short ASCII strings, and values have at most 1 MiB.
+
+    Two more methods are used if they exist. `get_range(key, start, length)` is like
+    `get(key)[start : start + length]`, and returns None or no bytes for a missing key. `close()`
+    is the last call.
+    """
+
+    def put(self, key: str, value: bytes) -> object:
+        """Create or replace a value, atomically. It must be durable when the call returns."""
+        ...
+
+    def get(self, key: str) -> bytes | None:
+        """Return a value, which may be empty, or None if the key is missing."""
+        ...
+
+    def delete(self, key: str) -> object:
+        """Delete a value. A missing key is not an error."""
+        ...
+
+    def keys(self) -> Iterable[str | bytes]:
+        """List at least the keys that exist throughout the call, in any order."""
         ...
 
 
