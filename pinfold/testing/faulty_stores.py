@@ -14,6 +14,8 @@ from typing import Any, ClassVar, Final, Self
 from pinfold.backends.base import MetadataStore, StoreError
 from pinfold.backends.metadata.memory import Batch, Fault, MemoryStore
 from pinfold.backends.metadata.validation import decode_key
+from pinfold.core.answers import BatchAnswer
+from pinfold.core.directory.state import GroupRecord
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 from pinfold.core.ids import CopyId, Tier
@@ -86,6 +88,29 @@ class StoreReplacingNoneWithBytes(BadStore):
             yield table, key, record
 
 
+class StoreDroppingRunMembers(BadStore):
+    """Has columns for the fields of a spec, except for those of a run."""
+
+    seen_by = ("test_a_directorys_records_come_back_exactly",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            if isinstance(record, GroupRecord):
+                record.group.spec.members = ()
+            yield table, key, record
+
+
+class StoreDroppingBatchAnswers(BadStore):
+    """Skips the records with one alternative of a union: the responses to batches."""
+
+    seen_by = ("test_a_directorys_records_come_back_exactly",)
+
+    def scan(self) -> Iterator[tuple[str, Any, Any]]:
+        for table, key, record in super().scan():
+            if not isinstance(getattr(record, "answer", None), BatchAnswer):
+                yield table, key, record
+
+
 class StoreRoundingLargeIntegers(BadStore):
     """Stores integers as 64-bit floats."""
 
@@ -113,7 +138,10 @@ class StoreTruncatingLargeRecords(BadStore):
 class StoreReturningKeysAsStrings(BadStore):
     """Returns bytes keys as strings."""
 
-    seen_by = ("test_keys_of_every_kind_come_back_with_their_types",)
+    seen_by = (
+        "test_keys_of_every_kind_come_back_with_their_types",
+        "test_a_directorys_records_come_back_exactly",
+    )
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         for table, key, record in super().scan():
@@ -182,7 +210,8 @@ class StoreLosingTableOnReopen(BadStore):
     seen_by = ("test_everything_is_there_after_reopening",)
 
     def reopen(self) -> None:
-        self._medium.apply(tuple(("others", key, None) for key in self._medium.tables["others"]))
+        keys = self._medium.tables.get("others", ())
+        self._medium.apply(tuple(("others", key, None) for key in keys))
         super().reopen()
 
 

@@ -74,6 +74,17 @@ class TierPublishingIncompleteCopies(MemoryTier):
         return super().verify(instance, spec, manifest)
 
 
+class TierKnowingOnlyCrc32(MemoryTier):
+    """Refuses the checksum algorithms that clients use by default."""
+
+    seen_by = "test_runs_keep_their_whole_spec_with_every_checksum"
+
+    def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
+        if spec.checksum != "crc32":
+            raise TierRefused(f"unknown checksum {spec.checksum}")
+        return super()._get_or_create_instance(instance, spec)
+
+
 class TierSkippingManifestCheck(MemoryTier):
     """Verifies the data against the writer's checksums, but not against the manifest."""
 
@@ -620,6 +631,39 @@ class TierDeletingFilesOnClose(SsdTier):
             if path.is_file():
                 path.unlink()
         super().close()
+
+
+class TierSavingPartOfTheSpec(SsdTier):
+    """Remembers the fields of a run only until a restart, as if its files omitted them."""
+
+    seen_by = "test_sealed_copies_survive_reopening"
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._specs: dict[CopyId, Spec] = {}
+
+    def forget_fields(self, spec: Spec) -> Spec:
+        return evolve(spec, members=(), manifests=b"")
+
+    def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
+        self._specs[copy] = header.spec
+        super()._publish_file(copy, pending, header)
+
+    def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
+        found = super().find(copy, verify_bytes=verify_bytes)
+        return evolve(found, spec=self._specs.get(copy) or self.forget_fields(found.spec))
+
+
+class TierTruncatingLargeFiles(SsdTier):
+    """Silently drops the bytes of a file beyond 1 MiB, as a fixed-size column would."""
+
+    seen_by = "test_a_run_of_megabytes_is_loaded_whole_and_in_chunks"
+
+    def _write_adjacent_blocks(
+        self, name: str, pending: PendingFile, run: list[int], views: list[memoryview]
+    ) -> None:
+        if pending.layout.offsets[run[0]] < 1 << 20:
+            super()._write_adjacent_blocks(name, pending, run, views)
 
 
 class TierDeletingForeignFiles(SsdTier):

@@ -39,9 +39,11 @@ from pinfold.backends.base import (
     StoreUnfit,
 )
 from pinfold.backends.metadata.memory import Fault
+from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing import crashes
+from pinfold.testing.directory_records import make_directory_tables
 from pinfold.testing.records import (
     INTEGERS,
     KEYS,
@@ -189,6 +191,17 @@ class StoreContents(StoreKit):
         with self.new() as store:
             self.put(store, *(("samples", key, record) for key, record in SAMPLES.items()))
             self.holds(store, "samples", SAMPLES, "after a commit")
+
+    def test_a_directorys_records_come_back_exactly(self) -> None:
+        """The records that a directory writes, with runs and every optional field, round-trip."""
+        tables = make_directory_tables()
+        store = self.make_store(RECORD_TYPES)
+        self.put(store, *((table, *row) for table, rows in tables.items() for row in rows.items()))
+        with self.reopen(store) as reopened:
+            loaded = reopened.load()
+        for table, rows in tables.items():
+            for key, record in rows.items():
+                assert_identical(loaded.get(table, {}).get(key), record, f"{key!r} in {table}")
 
     def test_tuples_and_plain_types_come_back_exactly(self) -> None:
         """Tuples of plain values round-trip with their exact types."""

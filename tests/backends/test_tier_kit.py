@@ -2,13 +2,24 @@
 
 import subprocess
 import sys
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
+from attrs import NOTHING, fields_dict
 
 from pinfold.backends.tier import FolderTier
 from pinfold.backends.tiers.ssd import SsdTier
-from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
+from pinfold.core.commands import Spec
+from pinfold.core.ids import Key, Layout
+from pinfold.core.plain import list_known_fields
+from pinfold.testing.faulty_tiers import (
+    BAD_TIERS,
+    BadTier,
+    MemoryTierKit,
+    SsdTierKit,
+    TierSavingPartOfTheSpec,
+)
 from pinfold.testing.tiers import FolderTierConformance, list_suite_tests, run_kit
 
 
@@ -37,6 +48,31 @@ def test_every_tier_suite_test_catches_a_faulty_tier(
     suite: type[MemoryTierKit] | type[SsdTierKit],
 ) -> None:
     assert set(list_suite_tests(suite)) <= {bad.test for bad in BAD_TIERS}
+
+
+def list_optional_fields(kind):
+    return [name for name in list_known_fields(kind) if fields_dict(kind)[name].default != NOTHING]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [(kind, name) for kind in (Spec, Key, Layout) for name in list_optional_fields(kind)],
+)
+def test_suite_catches_a_tier_that_loses_any_optional_field(kind, name) -> None:
+    class Forgetful(TierSavingPartOfTheSpec):
+        def forget_fields(self, spec):
+            spec = deepcopy(spec)
+            owner = {Spec: spec, Key: spec.key, Layout: spec.key.layout}[kind]
+            object.__setattr__(owner, name, fields_dict(kind)[name].default)
+            return spec
+
+    suite = type("Suite", (SsdTierKit,), {"make": Forgetful})()
+    suite.setup_method()
+    try:
+        with pytest.raises(AssertionError):
+            suite.test_sealed_copies_survive_reopening()
+    finally:
+        suite.teardown_method()
 
 
 def test_suite_failure_under_pytest_shows_the_values(tmp_path: Path) -> None:
