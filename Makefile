@@ -139,7 +139,7 @@ release: $(STAMP)
 ## Test the latest dependencies and engines, and propose a new constraints.txt
 newest:
 	rm -rf .venv-newest
-	$(MAKE) --no-print-directory VENV=.venv-newest CONSTRAINTS= setup .venv-newest/.docs
+	$(MAKE) --no-print-directory VENV=.venv-newest CONSTRAINTS= setup .venv-newest/.docs .venv-newest/.bench
 	@{ sed -n '/^#/p' constraints.txt; .venv-newest/bin/python -m pip freeze --all --exclude-editable | grep -v '^pip=='; } > .venv-newest/constraints.txt
 	@diff --unified=0 constraints.txt .venv-newest/constraints.txt || \
 	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."

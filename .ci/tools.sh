@@ -5,7 +5,7 @@ if [ -z "${PYTHON:-}" ] && /usr/bin/python3 -c 'import ensurepip, sys, venv; sys
   export PYTHON=/usr/bin/python3
 fi
 
-add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/kube/bin"; }
+add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/kube/bin:$PWD/build/redis/bin"; }
 
 has() { command -v "$1" >/dev/null; }
 
@@ -30,6 +30,7 @@ install_debian_tools() {
 install_conda_tools() {
   local create=(micromamba create -q -y --override-channels -c conda-forge)
   has weed || "${create[@]}" -p "$PWD/build/seaweedfs" seaweedfs=4.18
+  has redis-server || "${create[@]}" -p "$PWD/build/redis" redis-server=8.8.0
   has kube-apiserver || "${create[@]}" -p "$PWD/build/kube" kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0
 }
 

@@ -20,6 +20,7 @@ EXTENDED_TESTS = (
     "tests/engines",
     "tests/backends/etcd",
     "tests/backends/test_tier_bucket.py",
+    "tests/backends/test_tier_redis.py",
     "tests/backends/test_tier_remote.py::test_processes_use_shared_store_concurrently",
     "tests/client/test_client_cluster.py::test_killing_a_reader_or_node_never_yields_wrong_bytes",
     "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",

@@ -28,7 +28,17 @@ echo "1 passed"
 [[ ! "$0 $*" =~ $FAILING ]]
 """
 """Stands in for each long check. It fails if its command line matches `FAILING`."""
-TOOLS = ("make", "java", "chromium", "etcd", "etcdctl", "promtool", "weed", "kube-apiserver")
+TOOLS = (
+    "make",
+    "java",
+    "chromium",
+    "etcd",
+    "etcdctl",
+    "promtool",
+    "weed",
+    "redis-server",
+    "kube-apiserver",
+)
 SCRIPTS = (".venv/bin/python", "tests/engines/run", "tests/backends/etcd/fetch_newer")
 ENTRY_FILES = {
     "new-seeds": ["tests/verify/seeds.py"],
