@@ -50,6 +50,10 @@ _release_buffer.restype = None
 _view_memory = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
+_allocate_uninitialized = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
+    ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
+)
+"""With None, like `bytearray(size)` without the pass that writes zeros."""
 
 
 def buffer_address(buffer: Any, flags: int = _PyBUF_SIMPLE) -> int:
@@ -151,9 +155,9 @@ class BufferPool:
         self._in_use: dict[int, _BufferRef] = {}
 
     def acquire(self, size: int) -> memoryview:
-        """Return a buffer of `size` bytes, which rejoins the pool when its last view is dropped."""
+        """Return `size` arbitrary bytes, which rejoin the pool when their last view is dropped."""
         rounded = -(-size // self._SIZE_STEP) * self._SIZE_STEP
-        buffer = self._take_free_buffer(rounded) or bytearray(rounded)
+        buffer = self._take_free_buffer(rounded) or _allocate_uninitialized(None, rounded)
         array = (ctypes.c_ubyte * size).from_buffer(buffer)
         self._in_use[id(buffer)] = reference = _BufferRef(array, self._recycle_buffer)
         reference.buffer = buffer
@@ -167,9 +171,10 @@ class BufferPool:
         if self._lock.locked():
             return None
         with self._lock:
-            for index, buffer in enumerate(self._free):
+            # The latest one may still be in the CPU's cache.
+            for age, buffer in enumerate(reversed(self._free), 1):
                 if len(buffer) == size:
-                    del self._free[index]
+                    del self._free[-age]
                     self._free_bytes -= size
                     return buffer
         return None

@@ -34,12 +34,12 @@ def test_flat_view_is_not_copied():
 
 @pytest.fixture
 def empty_pool(monkeypatch):
-    monkeypatch.setattr("pinfold.transport.buffers.BUFFER_POOL", BufferPool(1 << 20))
+    monkeypatch.setattr("pinfold.transport.buffers.BUFFER_POOL", BufferPool(4 << 20))
 
 
 @pytest.mark.usefixtures("empty_pool")
 @pytest.mark.parametrize("kind", ["array", "arrays", "tensor", "tensors"])
-@pytest.mark.parametrize("rows", [0, 3, 10_000])
+@pytest.mark.parametrize("rows", [0, 3, 70_000])
 def test_staging_memory_is_reused_only_after_its_last_view(kind, rows):
     numpy = pytest.importorskip("numpy")
     convert = pytest.importorskip("torch").from_numpy if "tensor" in kind else numpy.asarray
