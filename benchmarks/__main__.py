@@ -22,6 +22,8 @@ containers      loads of an engine in its own container, against a host process 
 connecting      the time to connect to servers without keys, against the last release
 usable_hits     usable prefix hits of a full cache
 page_cost       the CPU time per page of an embedded cache, against a LocalCache
+streaming_writes  the CPU time of a streaming write, against `put_cache`
+strided_blocks  the CPU time of strided and (K, V) blocks, against contiguous ones (needs torch)
 deletions       a node's steps with 1,000 and with 100,000 deletions that its storage refuses
 fleet           the busiest directory's CPU time per recorded request, with one to eight cells
 hot_chain       the share of a hot chain's reads that each node serves
@@ -68,6 +70,8 @@ SECTIONS = (
     "connecting",
     "usable_hits",
     "page_cost",
+    "streaming_writes",
+    "strided_blocks",
     "deletions",
     "fleet",
     "hot_chain",

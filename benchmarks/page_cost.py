@@ -21,7 +21,7 @@ POOL_BYTES = 256 * MIB
 WARMUP_ROUNDS = 3
 TIMEOUT_MS = 60_000
 BOUNDED_MIB = 2
-RATIO_MAX = 4.9 * HOST_MARGIN
+RATIO_MAX = 2.5 * HOST_MARGIN
 
 STORE = "Store a prompt: `store_chain(run=32)`"
 LOAD = "Find a prefix, and load it into buffers"
