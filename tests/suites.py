@@ -26,6 +26,7 @@ EXTENDED_TESTS = (
     "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     # Tests of the verification tools and the conformance suites.
     "tests/backends/test_store_kit.py",
+    "tests/backends/test_tier_blobs.py",
     "tests/backends/test_tier_kit.py",
     "tests/cases/test_case_list.py",
     "tests/core/test_symbolic.py",

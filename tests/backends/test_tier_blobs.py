@@ -344,7 +344,6 @@ def test_local_cache_on_sqlite_survives_a_restart_and_purges_its_file(tmp_path):
     with pinfold.LocalCache("32MiB", **options) as cache:
         assert [list(map(bytes, got.data)) for got in cache.load_prefix(chain)] == chunks
         cache.purge(chain[0].tenant)
-        wait_until(lambda: slow_clock.skip(0.5) or not cache._loop.transport.list_running_purges())
     assert chunks[7][0][:32] not in (tmp_path / "ssd/blobs.db").read_bytes()
 
 
