@@ -7,7 +7,9 @@ import pytest
 from pinfold import CallFailed
 from pinfold.client.calls import make_get_into_request
 from pinfold.client.chains import make_load_requests
+from pinfold.core.client.calls import GetChunks
 from pinfold.core.evolve import evolve
+from pinfold.core.ids import group_id
 from pinfold.core.requests import Blocks
 from pinfold.embed import ClientEndpoint, decode, encode, message_memory
 from pinfold.embed.message_memory import MessageMemory
@@ -111,3 +113,20 @@ def test_block_that_is_damaged_behind_the_nodes_check_fails_its_read():
     host.put(key := make_key("a"), [b"kv"])
     with pytest.raises(CallFailed, match="Corrupt"):
         host.call(make_get_into_request(key, bytearray(2), "").op)
+
+
+def test_message_is_built_while_the_lock_is_lost():
+    """A fork can copy the lock while another thread has it."""
+    memory = MessageMemory()
+    with memory._lock:
+        assert memory.join(BLOCKS[:2]) == BLOCKS[0] + BLOCKS[1]
+
+
+def test_buffer_is_filled_on_arrival_beside_a_chunk_without_one():
+    chain = [make_key("a"), make_key("b")]
+    buffer = bytearray(1)
+    load = GetChunks(tuple(map(group_id, chain)), buffers=((memoryview(buffer),), ()))
+    with start_threads(bytearray(MIB)) as (cache, _):
+        cache.store_chain(chain, [[b"k"], [b"v"]], run=2)
+        first, second = cache.run(load).value
+    assert (first.data[0].obj is buffer, buffer, second.data[0]) == (True, b"k", b"v")
