@@ -20,6 +20,7 @@ EXTENDED_TESTS = (
     "tests/engines",
     "tests/backends/etcd",
     "tests/backends/test_tier_bucket.py",
+    "tests/backends/test_tier_redis.py",
     "tests/backends/test_tier_remote.py::test_processes_use_shared_store_concurrently",
     "tests/client/test_client_cluster.py::test_killing_a_reader_or_node_never_yields_wrong_bytes",
     "tests/settings/test_policies.py::test_cluster_runs_custom_policies",
@@ -27,6 +28,7 @@ EXTENDED_TESTS = (
     "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     # Tests of the verification tools and the conformance suites.
     "tests/backends/test_store_kit.py",
+    "tests/backends/test_tier_blobs.py",
     "tests/backends/test_tier_kit.py",
     "tests/cases/test_case_list.py",
     "tests/core/test_symbolic.py",
