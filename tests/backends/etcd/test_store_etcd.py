@@ -93,11 +93,12 @@ class TestEtcdStore(StoreConformance):
         self.folder = tmp_path
 
     def make_store(self, schema):
+        self.schema = schema
         return EtcdStore(self.server.client(), schema)
 
     def reopen(self, store):
         store.close()
-        return EtcdStore(store.etcd, KIT_SCHEMA)
+        return EtcdStore(store.etcd, self.schema)
 
     def crash(self, store):
         self.server.kill()
