@@ -151,7 +151,9 @@ def test_embedded_cluster_restarts_its_directory_on_any_store(tmp_path: Path) ->
         cluster.check()
 
 
-@pytest.mark.parametrize("name", ["NodeConfig", "TierRoom", "Recorder", "core.audit", "embed"])
+@pytest.mark.parametrize(
+    "name", ["NodeConfig", "TierRoom", "Recorder", "core.audit.audit", "embed.serve"]
+)
 def test_reference_has_what_an_embedding_needs(name: str) -> None:
     pages = "".join(
         (ROOT / f"docs/reference/{page}.md").read_text() for page in ("core", "testing")

@@ -12,7 +12,6 @@ from pinfold.verify.simulator.config import Rng
 NOT_DRAWN = {
     "takes internal commands, which the swarm draws": {"run", "batch", "explain"},
     "acts on one copy, and the model knows only keys": {"cancel_move", "drop_replica"},
-    "is deprecated and ignored": {"get_cache.layout", "get_cache.sizes", "read.layout"},
     "needs several cells": {"set_cells"},
     "serves a poll, which cannot wait on virtual time": {"fileno", "ended"},
     "only injects a fault, or ends one": {"set_limits", "status", "stat"},

@@ -28,6 +28,7 @@ from pinfold.transport.queues import (
     pack_payload_frame_header,
     parse_payload_frame,
 )
+from pinfold.transport.releases import RELEASE
 
 LIMITS = Limits(
     head_bytes_max=4 * KIB,
@@ -234,9 +235,9 @@ def test_link_repeats_hello_until_matching_welcome() -> None:
     assert link.is_usable
     assert link.take_hello_message_if_due("me", 0) is None
     link.on_connected("1", 5)
-    assert link.take_hello_message_if_due("me", 5) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", 5) == Hello("me", "1", RELEASE)
     assert link.take_hello_message_if_due("me", 14) is None
-    assert link.take_hello_message_if_due("me", 15) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", 15) == Hello("me", "1", RELEASE)
     link.on_connected("2", 20)
     assert not link.on_welcome("1", 25)
     assert not link.on_welcome("", 25)
@@ -256,14 +257,16 @@ def test_silent_server_times_out_only_after_an_unanswered_hello() -> None:
     # server's silence does not count as a timeout.
     late = 50 + 10 * LIMITS.heartbeat_timeout_ms
     assert link.detect_timeout(late) is None
-    assert link.take_hello_message_if_due("me", late) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", late) == Hello("me", "1", RELEASE)
     assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms - 1) is None
     link.on_activity(late + LIMITS.heartbeat_timeout_ms - 1)
     assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms) is None
     again = late + 2 * LIMITS.heartbeat_timeout_ms
-    assert link.take_hello_message_if_due("me", again) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", again) == Hello("me", "1", RELEASE)
     # The Hello is repeated, because a full queue may have dropped the first.
-    assert link.take_hello_message_if_due("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
+    assert link.take_hello_message_if_due("me", again + LIMITS.heartbeat_ms) == Hello(
+        "me", "1", RELEASE
+    )
     assert link.detect_timeout(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
 
 
