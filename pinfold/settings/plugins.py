@@ -151,7 +151,12 @@ def open_custom_shared_store(name: str, store: StoreSettings) -> FolderTier:
 
 
 def _open_tier(plugin: Plugin, folder: Path) -> FolderTier:
-    tier = plugin.create(plugin.load(folder), TierIo)
+    return require_folder_tier(plugin.create(plugin.load(folder), TierIo), str(plugin))
+
+
+def require_folder_tier(tier: object, factory: str) -> FolderTier:
+    """Return what a user's factory has returned as a tier. Raises ConfigError for anything else."""
     if not hasattr(tier, "claim"):  # a protocol has no base class to test for
-        raise ConfigError(f"{plugin} returned {type(tier).__name__}, not a FolderTier")
+        remedy = ": wrap it in BlobTier" if hasattr(tier, "put") else ""
+        raise ConfigError(f"{factory} returned {type(tier).__name__}, not a FolderTier{remedy}")
     return cast(FolderTier, tier)

@@ -353,3 +353,8 @@ def test_sqlite_tier_of_the_guide_passes_the_test_of_the_guide(monkeypatch):
     names = {}
     exec(read_program("docs/backends.md", "test_tier.py"), names)  # noqa: S102  # trusted code
     assert run_kit(names["TestSqliteTier"]) == {}
+
+
+def test_bare_store_is_refused_with_the_remedy(tmp_path):
+    with pytest.raises(pinfold.ConfigError, match=r"returned DictBlobs, .*wrap it in BlobTier"):
+        pinfold.LocalCache("8MiB", "64MiB", tmp_path, open_disk=lambda _: DictBlobs())

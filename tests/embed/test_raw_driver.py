@@ -152,7 +152,7 @@ def test_embedded_cluster_restarts_its_directory_on_any_store(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    "name", ["NodeConfig", "TierRoom", "Recorder", "core.audit.audit", "embed.serve"]
+    "name", ["NodeConfig", "TierRoom", "Recorder", "core.audit.audit_cluster", "embed.serve"]
 )
 def test_reference_has_what_an_embedding_needs(name: str) -> None:
     pages = "".join(

@@ -6,6 +6,7 @@ import pytest
 
 from pinfold.cli.root import run
 from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.settings.errors import ConfigError
 from pinfold.workloads.plan.cache_model import make_group_ids, simulate_prefix_hit_lengths
 
 
@@ -90,6 +91,16 @@ def test_plan_runs_a_custom_policy(trace, query, monkeypatch, parallel_from):
     (row,) = plan["rows"]
     assert row["hit_rates"]["lru"] == 0
     assert row["hit_rates"][mine] >= 0.4
+
+
+def score_only_the_example(candidate, now_ms, _weights):
+    return (candidate.size,) if now_ms <= 2 else None
+
+
+def test_policy_that_fails_later_is_named():
+    chains = [make_group_ids([number]) for number in range(20)]
+    with pytest.raises(ConfigError, match="score_only_the_example: it fails: TypeError"):
+        list(simulate_prefix_hit_lengths(chains, 10, f"{__name__}:score_only_the_example"))
 
 
 def test_custom_policy_sees_only_the_least_recently_used_groups():
