@@ -34,7 +34,6 @@ HOST = ProbedHost("linux", (3, 14, 9), (), 10.0, time.gmtime(2_000_000_000), 64 
 LINE = NodeLine("n1", "tcp://n1:1", 1, True, True, False, False, 8, 0, 0, 0, (), ())
 DRAINED = evolve(LINE, alive=False, ready=False, draining=True, stopped=True)
 NODE = ProbedNode(LINE, frozenset({"process.learns_standbys"}))
-OLD_NODE = ProbedNode(LINE, frozenset())
 STANDBY = ProbedStandby("b:1", 10_000)
 MEMORY = tiers.ProbedMemory(8, "", free_bytes=4, shared_bytes=5)
 DISK = tiers.ProbedDisk(DATA, FolderSpace(4, 8, stored_bytes=4))
@@ -78,7 +77,7 @@ def test_engine_host_needs_no_server_library():
 @pytest.mark.parametrize(
     ("node", "problems"),
     [
-        (OLD_NODE, ""),
+        (ProbedNode(LINE, frozenset()), ""),
         (ProbedNode(evolve(LINE, alive=False)), "warn directory, warn node"),
         (ProbedNode(evolve(LINE, ready=False)), "warn directory, warn node"),
         (ProbedNode(evolve(DRAINED, stuck=("a read",))), ""),
@@ -106,8 +105,6 @@ def test_each_node_problem_has_its_verdict(node, problems):
         (ReportedCell((NODE,), (STANDBY,), is_elected=True), ""),
         (ReportedCell((NODE,), (evolve(STANDBY, lag_ms=10_001),)), "warn standby"),
         (ReportedCell((NODE,), (evolve(STANDBY, connect_failure="refused"),)), "warn standby"),
-        (ReportedCell((OLD_NODE,), (STANDBY,)), "warn node"),
-        (ReportedCell((OLD_NODE,), (STANDBY,), is_for_client=True), ""),
         (DialedPorts((("a", "refused"), ("b", ""))), "warn directory"),
         (DialedPorts((("a", "refused"),)), "fail directory"),
     ],

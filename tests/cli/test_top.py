@@ -57,7 +57,7 @@ def make_summary(report: StatusReport = REPORT) -> ClusterSummary:
     node = Stats()
     for second in range(60):
         directory.count_event("process.misses")
-        directory.count_event("process.hits", 3)
+        directory.count_event("process.chunk_hits", 3)
         directory.count_event("moves_committed")
         directory.count_event("process.moved_bytes", 2**20)
         directory.count_event("refused_Pinned", 2)

@@ -39,9 +39,9 @@ def check_tools(state):
 
 def check_versions(group):
     codec = RecordCodec(RECORD_TYPES, versions=FORMAT)
-    for depth, header in (0, b"\x92\x07"), (7, b"\x92\x08"):
+    for depth in 0, 7:
         value = codec.encode_value(b"", "groups", GroupRecord(evolve(group, depth=depth), ()))
-        assert value[4:6] == header
+        assert value[4:6] == b"\x92\x08"
 
 
 def write(store):

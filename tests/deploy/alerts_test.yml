@@ -161,9 +161,9 @@ tests:
       - {series: 'pinfold_room_in_vain_total', values: "7x30"}
       - {series: 'pinfold_oldest_hold_seconds{kind="pin"}', values: "0+60x30"}
       - {series: 'pinfold_oldest_purge_seconds', values: "840x30"}
-      - {series: 'pinfold_hits_total{process="node/old"}', values: "0+10x30"}
-      - {series: 'pinfold_hits_total{process="node/new"}', values: "0+1x30"}
-      - {series: 'pinfold_chunk_hits_total{process="node/new"}', values: "0+20x30"}
+      - {series: 'pinfold_hits_total{process="node/n1"}', values: "0+1x30"}
+      - {series: 'pinfold_chunk_hits_total{process="node/n1"}', values: "0+10x30"}
+      - {series: 'pinfold_chunk_hits_total{process="node/n2"}', values: "0+20x30"}
       - {series: 'pinfold_misses_total', values: "0+10x30"}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 25m, exp_samples: []}

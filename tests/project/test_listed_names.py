@@ -32,7 +32,6 @@ NOT_PYTHON_NAMES = {
     "Read": "a message in the tour's trace",
     "Fetch": "a message in the tour's trace",
     "CopyDone": "a message in the tour's and the course's traces",
-    "Retry": "the exception of another library",
 }
 
 

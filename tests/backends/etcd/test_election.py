@@ -151,18 +151,6 @@ def test_leader_that_receives_no_messages_resigns_if_a_standby_exists(leases, st
     assert count_silent_iterations(*begin_tenure(leases, standbys, {})) == iterations
 
 
-def test_leader_resigns_if_no_node_ever_arrives():
-    def list_decisions(*leases):
-        tenure, state = begin_tenure({"n1": 5}, "b", {})
-        decisions = []
-        for inputs, state.leases.node_due in enumerate(leases, 1):
-            decisions.append(bool(tenure.find_reason_to_yield(state, inputs, 0)))
-        return decisions
-
-    assert list_decisions({"n1": 5}, {}) == [False, True]
-    assert list_decisions({"n1": 5}, {"n1": 9}, {}) == [False, False, False]
-
-
 def test_directories_publish_their_addresses(etcd_server):
     etcd = etcd_server.client()
     members = [election.Election(etcd, name, LEASE, f"tcp://{name}:1#KEY") for name in "ab"]
