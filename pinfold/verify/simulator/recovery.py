@@ -27,6 +27,7 @@ BLOCKING_FAULTS = (
     "directory crashes",
     "directories deposed",
     "commits without room",
+    "commits refused",
 )
 """The names of the fault counters for faults that can keep a client from renewing its lease."""
 
