@@ -56,6 +56,15 @@ def test_draining_dead_node_releases_purge(case):
     assert group_id_of("A") not in world.state.groups
 
 
+def test_dead_node_with_copies_does_not_count_as_drained():
+    world = DirectoryHarness()
+    world.put("A", N2)
+    world.send_heartbeat(N2, last=True)
+    world.execute(commands.Drain(N2))
+    awaited = world.run_query(commands.Await(CLIENT, "w", "drained", node=N2, timeout_ms=0))
+    assert (awaited.outcome, awaited.copies_left) == ("timeout", 1)
+
+
 def test_drained_dead_node_returns_with_its_data():
     world = DirectoryHarness()
     copy = world.put("A", N2)
