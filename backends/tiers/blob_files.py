@@ -17,7 +17,7 @@ import re
 import struct
 import zlib
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -174,15 +174,7 @@ class BlobFiles(StagedFiles):
             raise TierCorrupt(f"the value of {name!r} in {self.directory} is damaged")
         return size
 
-    @contextmanager
-    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
-        with self._translate_lookup_errors(f"reading {name}"):
-            yield partial(self._read_range, name)
-
-    def _read_range(self, name: str, offset: int, length: int) -> bytes | memoryview:
-        if file := self.staged.get(name):
-            file.seek(offset)
-            return file.read(length)
+    def _read_published(self, name: str, offset: int, length: int) -> bytes | memoryview:
         pieces = []
         for key, start, count in _split_range(name, offset, length):
             piece = self._read_value(key, start, count)

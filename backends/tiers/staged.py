@@ -6,8 +6,9 @@ An unpublished file is staged locally, and is uploaded when it is renamed.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from tempfile import SpooledTemporaryFile
 from typing import IO, Final
 
@@ -33,6 +34,21 @@ class StagedFiles(Files, ABC):
     @abstractmethod
     def walk(self, prefix: str | None = None) -> Generator[str, None, None]:
         """Yield all names, or those that start with `prefix` and a slash."""
+
+    @abstractmethod
+    def _read_published(self, name: str, offset: int, length: int) -> bytes | memoryview:
+        """Return a range of a file that has been uploaded."""
+
+    @contextmanager
+    def opened(self, name: str) -> Iterator[Callable[[int, int], bytes | memoryview]]:
+        with self._translate_lookup_errors(f"reading {name}"):
+            yield partial(self._read_range, name)
+
+    def _read_range(self, name: str, offset: int, length: int) -> bytes | memoryview:
+        if file := self.staged.get(name):
+            file.seek(offset)
+            return file.read(length)
+        return self._read_published(name, offset, length)
 
     def put_mark(self, mark: str) -> None:
         self.put_object(MARK_NAME, f"{mark}\n".encode())
