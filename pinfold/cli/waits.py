@@ -22,7 +22,7 @@ PROGRESS_MS = 10_000
 SILENCE_MS = 60_000
 """How long a wait without --timeout tolerates a silent directory. Most failovers end sooner."""
 POLL_MS = 100
-"""The polling interval, used because the directory sends no event when a replica is complete."""
+"""The pause before a command repeats a request to the directory."""
 
 
 def make_unfinished_error(message: str) -> CallFailed:
