@@ -178,19 +178,18 @@ class CeilingStore(MetadataStore):
         self._last_term = term
         self._ceiling = -1
 
-    def save_marks(self) -> bool:
-        """Wait until all committed marks are durable. Return False if a write fails."""
+    def _save_marks(self) -> None:
+        """Wait until all committed marks are durable, or a write fails."""
         while self._pending_writes or self._in_flight:
             write = self._start_persisting_revision_ceiling()
             if self._wait_for_revision_ceiling_write(write) is not Outcome.DONE:
-                return False
-        return True
+                return
 
     def close(self) -> None:
         # Only a later commit would start the write of these marks.
         if self._pending_writes:
             with suppress(StoreError):  # a later term has fenced this one
-                self.save_marks()
+                self._save_marks()
             self._pending_writes.clear()
         self._executor.shutdown()
         self._inner.close()
