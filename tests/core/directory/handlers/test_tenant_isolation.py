@@ -139,6 +139,18 @@ def test_list_returns_only_own_tenants_groups(world: TwoTenants) -> None:
         )
 
 
+@pytest.mark.parametrize("field", ["request", "block"])
+def test_filtered_list_does_not_reveal_another_tenants_name(world: TwoTenants, field: str) -> None:
+    world.put("B", request="B0")
+
+    def list_groups(tenant: str, name: str) -> Any:
+        query = commands.ListGroups(TENANT_CLIENT, "q", **{field: name})
+        return world.send_as_tenant(tenant, query)
+
+    assert len(list_groups(OWNER_TENANT, "B0").groups) == 1
+    assert list_groups("x", "B0") == list_groups("x", "unused")
+
+
 def test_session_names_are_scoped_to_tenant(world: TwoTenants) -> None:
     same = commands.OpenSession(CLIENT, "y", "job")
     assert isinstance(world.send_as_tenant("x", same), SessionTaken)
