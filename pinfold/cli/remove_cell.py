@@ -17,17 +17,18 @@ from pinfold.backends.tiers.fence import FENCE_PREFIX
 from pinfold.backends.tiers.files import MARK_NAME
 from pinfold.backends.tiers.filetier import parse_file_name
 from pinfold.backends.tiers.shared import SharedStore
-from pinfold.cli.allowlists import Roles, select_whole_site, update_etcd_allowlist
+from pinfold.cli.allowlists import select_whole_site, update_etcd_allowlist
 from pinfold.cli.backups import connect_etcd_unless_directory_runs, open_local_store
 from pinfold.cli.calls import CliConnection, make_refusal
 from pinfold.cli.common import CliContext, pass_cli, setting_option
 from pinfold.cli.moves import make_incomplete_purge_error, wait_for_purge
-from pinfold.cli.revocation import confirm_revocation, revoke_keys
+from pinfold.cli.revocation import confirm_revocation, read_key_lists, revoke_keys
 from pinfold.cli.site import collect_site_settings
 from pinfold.cli.waits import print_result_and_raise
 from pinfold.core import answers, commands
 from pinfold.core.ids import GroupId, NodeName
 from pinfold.core.reports import Leftover
+from pinfold.loops.roles import NODE, select_keys
 from pinfold.settings import Settings, etcd
 from pinfold.settings.cells import Cells, format_cells
 from pinfold.settings.keys import key_file_path, write_atomically
@@ -91,7 +92,16 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     if is_running and settings.etcd.endpoints:
         # Later revocations no longer reach this cell.
         update_etcd_allowlist(settings, lambda _: {}, None)
-    revoked = _remove_nodes(cli, Path(settings.site.folder), name) if settings.site.folder else {}
+    if settings.site.folder:
+        _remove_nodes(cli, Path(settings.site.folder), name)
+    try:
+        _report_removal(cli, name, remains)
+    finally:  # data that remains must not hide a key that still works
+        if settings.site.folder:
+            _confirm_removed_nodes(cli)
+
+
+def _report_removal(cli: CliContext, name: str, remains: _Remains) -> None:
     print_result_and_raise(
         cli,
         {"cell": name, "outcome": "removed", "next": remains.steps, "leftovers": remains.leftovers},
@@ -102,8 +112,19 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
         ],
         make_incomplete_purge_error(remains.skipped_disks, remains.leftovers),
     )
-    for role, keys in revoked.items():
-        confirm_revocation(cli, role, keys)
+
+
+def _confirm_removed_nodes(cli: CliContext) -> None:
+    """Confirm the revocation of every node that has no key left.
+
+    In a repeated command, the site's files no longer say which of them were the cell's.
+    """
+    lists = read_key_lists(cli).values()
+    revoked = {key: role for each in lists for key, role in each.revoked.items()}
+    in_use = {role for each in lists for key, role in each.roles.items() if key not in revoked}
+    for role in sorted(set(revoked.values()) - in_use):
+        if role.startswith(f"{NODE}:"):
+            confirm_revocation(cli, role, select_keys(revoked, role))
 
 
 def _make_unknown_cell_error(cells: Cells, name: str) -> ConfigError:
@@ -211,21 +232,20 @@ def _delete_objects(settings: Settings, cluster: str, remains: _Remains) -> bool
     return bool(marked)
 
 
-def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> dict[str, Roles]:
-    """Remove a cell's nodes from the site's files, and return their revoked keys by role."""
+def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
+    """Revoke the keys of a cell's nodes, and remove the nodes from the site's files."""
     file = folder / CONFIG_NAME
     values = collect_site_settings(load(file=file), str(file))
     members = map_nodes_to_cells(values["site.nodes"])
     if not (roles := [f"node:{node}" for node in members if members[node] == cell]):
-        return {}
-    revoked = {role: keys for role in roles if (keys := revoke_keys(cli, role))}
+        return
     for role in roles:
+        revoke_keys(cli, role)
         key_file_path(folder, role).unlink(missing_ok=True)
     values["site.nodes"] = [
         f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell
     ]
     write_atomically(file, format_toml(values))
-    return revoked
 
 
 COMMANDS = (run_remove_cell_command,)

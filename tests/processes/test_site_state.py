@@ -218,6 +218,33 @@ def test_removal_fails_until_the_other_cells_drop_its_nodes(make_site, cli):
     cli(*site.config, "keys", "remove", "node:b1")
 
 
+def test_repeated_removal_fails_until_the_other_cells_drop_its_nodes(make_site, cli):
+    site = make_site("one", "ab", "--nodes=a/a1,b/b1")
+    removal = (*site.config, "remove-cell", "b", "--cluster=b")
+    cli(*removal, code=1)
+
+    assert "`pinfold keys remove node:b1`" in cli(*removal, code=1).err
+
+    site.start("directory")
+    cli(*removal)
+
+
+def test_remaining_data_does_not_hide_an_unconfirmed_revocation(make_site, cli):
+    fast = [f"--set={name}={value}" for name, value in SHORT_INTERVALS.items()]
+    site = make_site("one", "ab", "--nodes=a/a1,b/b1,b/b2", *fast)
+    site.start("directory", "--cell=b")
+    site.start("node", "--name=b1")
+    node = site.start("node", "--name=b2")
+    key = pinfold.Key("chat", "m", "r", pinfold.Layout(), "p", 1)
+    site.connect(home="b").put_cache(key, [b"kv"], tier=pinfold.Tier.SSD, node="b/b2")
+    stop(node)
+
+    result = cli(*site.config, "remove-cell", "b", code=1)
+
+    assert "erase the disk of b2, which is down" in result.out
+    assert "the revocation is not done" in result.err
+
+
 def test_removal_fails_if_a_disk_keeps_data(make_site, cli, tmp_path):
     fast = [f"--set={name}={value}" for name, value in SHORT_INTERVALS.items()]
     site = make_site("one", "ab", "--nodes=a/a1,b/b1,b/b2", *fast)
