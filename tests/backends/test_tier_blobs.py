@@ -58,6 +58,24 @@ def test_suite_fails_a_faulty_store(kind):
     assert "test_a_run_of_megabytes_is_loaded_whole_and_in_chunks" in failed
 
 
+def test_suite_accepts_a_store_that_lists_its_keys_as_bytes():
+    class ByteKeys(DictBlobs):
+        def keys(self):
+            return [key.encode() for key in self.values]
+
+    assert run_kit(type("Suite", (TestRangedStore,), {"kind": ByteKeys})) == {}
+
+
+def test_suite_checks_the_permissions_of_a_store_with_a_folder():
+    class OpenToOthers(TestRangedStore):
+        def open_in(self, directory):
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o755)
+            return super().open_in(directory)
+
+    assert list(run_kit(OpenToOthers)) == ["test_no_other_user_may_read_the_bytes"]
+
+
 @pytest.fixture
 def open_tier():
     tiers = []

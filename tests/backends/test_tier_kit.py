@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 from attrs import NOTHING, fields_dict
 
-from pinfold.backends.tier import FolderTier
+from pinfold.backends.tier import FolderTier, TierRefused
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.commands import Spec
 from pinfold.core.ids import Key, Layout
 from pinfold.core.plain import list_known_fields
+from pinfold.testing import MemoryTier, samples
 from pinfold.testing.faulty_tiers import (
     BAD_TIERS,
     BadTier,
@@ -97,3 +98,27 @@ def test_suite_failure_under_pytest_shows_the_values(tmp_path: Path) -> None:
         command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
     )
     assert "assert [] == [1, 2, 3]" in result.stdout, result.stdout + result.stderr
+
+
+def test_suite_uses_only_the_installed_checksums(monkeypatch) -> None:
+    def get_only_crc32(name):
+        if name != "crc32":
+            raise TierRefused(f"{name} is not installed")
+
+    monkeypatch.setattr(samples, "get_checksum_function", get_only_crc32)
+    assert samples.list_installed_checksums() == ["crc32"]
+
+
+def test_suite_reads_each_run_back() -> None:
+    class LosesBlocks(MemoryTier):
+        def load(self, *arguments, **options):
+            checksums, blocks = super().load(*arguments, **options)
+            return checksums, blocks[:-1]
+
+    suite = type("Suite", (MemoryTierKit,), {"make": LosesBlocks})()
+    suite.setup_method()
+    try:
+        with pytest.raises(AssertionError):
+            suite.test_runs_keep_their_whole_spec_with_every_checksum()
+    finally:
+        suite.teardown_method()

@@ -3,10 +3,11 @@
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
-from pinfold import CallFailed, ConnectionEnded, WorldError
+from pinfold import CallFailed, ConnectionEnded, MisuseError, WorldError
 from pinfold.embed import BlockingClientEndpoint, DictStore, EndpointStopped, ServingThread
 from pinfold.embed.servers import get_pool_guards
 from pinfold.testing import Faults, VirtualCluster
@@ -270,6 +271,7 @@ def test_exception_gets_the_timeline():
         (lambda cluster: cluster.partition("w1", "w1"), "itself"),
         (lambda cluster: cluster.add_client("w1"), "already exists"),
         (lambda cluster: cluster.add_client(""), "needs a name"),
+        (lambda cluster: cluster.add_client(7), "needs a name"),
         (lambda cluster: cluster.degrade("w1", faults=0.1), "Faults"),
         (lambda _: VirtualCluster(None), "seed"),
         (lambda _: VirtualCluster(steps_max=0), "positive"),
@@ -280,3 +282,63 @@ def test_exception_gets_the_timeline():
 def test_bad_argument_is_refused(cluster, misuse, message):
     with pytest.raises((TypeError, ValueError), match=message):
         misuse(cluster)
+
+
+def list_events(cluster):
+    return [line.partition(" ms  ")[2] for line in cluster.format_report().splitlines()[1:]]
+
+
+def test_timeline_and_trace_name_each_fault_once(cluster, cache):
+    started = list_events(cluster)
+    with cluster.partition("w1", ["w2", "client"], one_way=True) as fault:
+        fault.heal()
+    cluster.partition("w2")
+    cluster.fail_commit()
+    cluster.heal()
+    cluster.fail_commit(applied=True)
+    with pytest.raises(CallFailed):
+        cluster.run(cache.put_cache(KEY, [b"kv"], timeout_ms=100))
+    cluster.kill("directory")
+    assert list_events(cluster) == [
+        *started,
+        "began partition: w1 -> client, w2",
+        "ended partition: w1 -> client, w2",
+        "began partition: w2 <-> *",
+        "the next commit fails",
+        "healed all faults",
+        "the next commit fails after it is applied",
+        "directory stopped after the failed commit",
+    ]
+    faults = [line.partition(" ms  ")[2] for line in cluster.trace if "CRC" not in line]
+    assert faults == list_events(cluster)
+
+
+def test_failed_commit_explains_only_the_directorys_stop(cluster, cache):
+    cluster.fail_commit()
+    with pytest.raises(CallFailed):
+        cluster.run(cache.put_cache(KEY, [b"kv"], timeout_ms=100))
+    cluster.run(cache.close())
+    cluster.run(asyncio.sleep(0.01))
+    assert list_events(cluster)[-1] == "client stopped"
+
+
+def test_partition_of_a_list_from_itself_separates_its_members(cluster):
+    cluster.partition(["client", "w1"], ["client", "w1"])
+    assert list_reachable(cluster) == ["w2"]
+    cluster.heal()
+    assert list_reachable(cluster) == ["w1", "w2"]
+
+
+@pytest.mark.parametrize("divisor", [1, 0])
+def test_leaving_the_block_stops_all_endpoints_and_closes_the_loop(divisor):
+    async def get_loop():
+        return asyncio.get_running_loop()
+
+    with suppress(ZeroDivisionError), VirtualCluster() as cluster:
+        node = cluster.add_node("w1", bytearray(4096))
+        loop = cluster.run(get_loop())
+        divmod(1, divisor)
+    assert node.stopped
+    assert loop.is_closed()
+    with pytest.raises(MisuseError, match="closed"):
+        cluster.add_client()

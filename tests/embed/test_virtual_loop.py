@@ -2,8 +2,12 @@
 
 import asyncio
 import contextvars
+import gc
 import math
+import queue
+import signal
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -31,7 +35,7 @@ async def wait_forever():
 
 @pytest.mark.parametrize(
     ("sleeps_s", "expected_ms"),
-    [([60], 60_000), ([0.1] * 30, 3_000), ([1e-6], 1), ([0, -1, -math.inf], 0)],
+    [([60], 60_000), ([0.1] * 120, 12_000), ([1e-6], 1), ([0, -1, -math.inf], 0)],
 )
 def test_sleeps_take_exactly_their_virtual_time(sleeps_s, expected_ms):
     async def main():
@@ -216,7 +220,7 @@ def test_application_that_never_ends_is_stopped(pause_s):
         run(main(), steps_max=500)
 
 
-def test_task_that_ignores_its_cancellation_is_reported():
+def test_task_that_ignores_its_cancellation_is_reported_once(caplog):
     async def stubborn():
         while True:
             with suppress(asyncio.CancelledError):
@@ -227,6 +231,8 @@ def test_task_that_ignores_its_cancellation_is_reported():
 
     with pytest.raises(VirtualTimeError, match=r"(?s)when it is cancelled.*stubborn"):
         run(main())
+    gc.collect()
+    assert "Task was destroyed" not in caplog.text
 
 
 def block():
@@ -245,7 +251,9 @@ def test_blocking_call_is_interrupted(is_in_executor):
 
 
 def test_run_leaves_no_watchdog():
+    handler = signal.getsignal(signal.SIGURG)
     run(asyncio.sleep(0))
+    assert signal.getsignal(signal.SIGURG) is handler
     names = [thread.name for thread in threading.enumerate()]  # noqa: TID251  # it counts none
     assert "pinfold-watchdog" not in names
 
@@ -309,3 +317,208 @@ def test_misuse_of_run_is_explained():
     cluster.close()
     with pytest.raises(MisuseError, match="closed"):
         cluster.run(nest())
+
+
+def test_coroutine_cannot_close_its_cluster():
+    async def close():
+        cluster.close()
+
+    with VirtualCluster() as cluster, pytest.raises(MisuseError, match="`close` runs its own"):
+        cluster.run(close())
+
+
+def test_unnamed_task_has_the_same_name_in_each_run():
+    async def main():
+        return asyncio.create_task(asyncio.sleep(0)).get_name()
+
+    ((name, _),) = {run(main()) for _ in range(2)}
+    assert name.startswith("Task-")
+
+
+def test_timer_runs_in_the_context_that_set_it():
+    variable = contextvars.ContextVar("variable")
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        seen = loop.create_future()
+        variable.set("kept")
+        loop.call_later(1, lambda: seen.set_result(variable.get()))
+        return await seen
+
+    assert run(main()) == ("kept", 1_000)
+
+
+def test_finished_task_is_not_kept():
+    async def main():
+        task = weakref.ref(asyncio.create_task(asyncio.sleep(1)))
+        await asyncio.sleep(2)
+        return task()
+
+    assert run(main()) == (None, 2_000)
+
+
+def test_unfinished_generator_is_closed_at_the_end():
+    events = []
+
+    async def produce():
+        try:
+            yield
+        finally:
+            events.append("closed")
+
+    async def main():
+        await anext(generator)
+
+    generator = produce()
+    run(main())
+    assert events == ["closed"]
+
+
+def test_run_after_a_failed_one_is_not_ended_by_its_task():
+    async def main():
+        asyncio.get_running_loop().call_soon(int, "x")
+        await asyncio.sleep(1)
+
+    with VirtualCluster() as cluster:
+        with pytest.raises(ValueError, match="invalid literal"):
+            cluster.run(main())
+        assert cluster.run(asyncio.sleep(2, "done")) == "done"
+
+
+def test_first_failure_and_first_crash_are_reported():
+    async def raise_error(error):
+        raise error
+
+    async def main():
+        for error in crashes:
+            asyncio.create_task(raise_error(error))  # noqa: RUF006
+        for text in ("first", "second"):
+            asyncio.get_running_loop().call_soon(int, text)
+        await asyncio.sleep(1)
+
+    crashes = [KeyError(1), KeyError(2)]
+    with pytest.raises(ValueError, match="'first'") as raised:
+        run(main())
+    assert raised.value.__cause__ is crashes[0]
+    notes = [note for note in raised.value.__notes__ if note.startswith("Earlier")]
+    assert [note.partition(" raised ")[2] for note in notes] == ["KeyError(1)", "KeyError(2)"]
+
+
+def start_thread():
+    threading.Thread(target=int).start()
+
+
+def start_thread_quietly():
+    with suppress(VirtualTimeError):
+        start_thread()
+
+
+def fail_after_thread():
+    start_thread_quietly()
+    raise KeyError
+
+
+def cancel_after_thread():
+    start_thread_quietly()
+    raise asyncio.CancelledError
+
+
+def fail_after_thread_in_handler():
+    try:
+        int("x")
+    except ValueError:
+        start_thread_quietly()
+    raise KeyError
+
+
+@pytest.mark.parametrize(
+    ("misbehave", "context"),
+    [
+        (start_thread, type(None)),
+        (fail_after_thread, KeyError),
+        (cancel_after_thread, type(None)),
+        (fail_after_thread_in_handler, ValueError),
+    ],
+)
+def test_refusal_shows_the_exception_that_came_with_it(misbehave, context):
+    async def main():
+        misbehave()
+
+    with pytest.raises(VirtualTimeError, match="starts the thread") as raised:
+        run(main())
+    assert type(raised.value.__context__) is context
+
+
+def test_problem_outside_a_callback_is_only_logged(caplog):
+    async def main():
+        asyncio.get_running_loop().call_exception_handler({"message": "unclosed session"})
+
+    assert run(main()) == (None, 0)
+    assert "unclosed session" in caplog.text
+
+
+def test_interruption_of_a_task_is_not_reported_as_its_crash():
+    async def work():
+        block()
+
+    async def main():
+        asyncio.create_task(work())  # noqa: RUF006
+        await asyncio.sleep(1)
+
+    with pytest.raises(VirtualTimeError, match="blocked the event loop") as raised:
+        run(main(), block_s=0.2)
+    assert raised.value.__cause__ is None
+
+
+def test_stray_signal_does_not_interrupt_the_application():
+    async def main():
+        signal.raise_signal(signal.SIGURG)
+        return await asyncio.sleep(1, "done")
+
+    assert run(main()) == ("done", 1_000)
+
+
+def test_debugger_may_hold_the_loop():
+    """The prompt of a debugger runs below a frame of the module `bdb`."""
+
+    def wait_for_watchdog():
+        signals = queue.SimpleQueue()
+        interrupt = signal.getsignal(signal.SIGURG)
+
+        def note_signal(*arguments):
+            interrupt(*arguments)
+            signals.put(True)
+
+        signal.signal(signal.SIGURG, note_signal)
+        return signals.get(timeout=60)
+
+    async def main():
+        return eval("prompt()", {"__name__": "bdb", "prompt": wait_for_watchdog})  # noqa: S307
+
+    assert run(main(), block_s=0.2) == (True, 0)
+
+
+def test_earlier_thread_may_start_threads():
+    def start_and_join():
+        thread = threading.Thread(target=int)
+        thread.start()
+        thread.join()
+        return "joined"
+
+    async def main():
+        return pool.submit(start_and_join).result()
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        assert run(main()) == ("joined", 0)
+
+
+def test_loop_belongs_to_the_thread_that_runs_it():
+    async def main():
+        loop = asyncio.get_running_loop()
+        called = loop.create_future()
+        loop.call_soon_threadsafe(called.set_result, "called")
+        return await called
+
+    with VirtualCluster() as cluster, ThreadPoolExecutor(1) as pool:
+        assert pool.submit(cluster.run, main()).result() == "called"

@@ -2,9 +2,10 @@
 
 import os
 import re
+import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,9 @@ from pinfold.processes.cluster import ClusterError
 from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.testing.chaos import cluster as cluster_module
+from pinfold.testing.chaos.reach import check_servers_were_reached
+from pinfold.testing.chaos.workers import Program
+from pinfold.transport.resolver import Resolver
 from tests.support.embed_hosts import ROOT, make_key
 from tests.support.waiting import wait_until
 
@@ -125,6 +129,34 @@ def test_group_id_of_an_exited_program_stays_reserved(cluster):
         os.killpg(job.process.pid, 0)
 
 
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_stop_leaves_nothing_of_a_program_without_workers(has_exited):
+    resolver = Resolver.current
+    with ChaosCluster(ClusterOptions(nodes=(), stores=())) as cluster:
+        process = cluster.spawn("job", ["true"] if has_exited else ["sleep", "600"]).process
+        if has_exited:
+            process.wait()
+        folder = cluster.data
+    assert process.returncode == (0 if has_exited else -signal.SIGKILL)
+    assert "remaining workers" not in cluster.format_report()
+    assert not folder.exists()
+    assert Resolver.current is resolver
+
+
+def test_process_that_outlasts_sigkill_fails_the_stop_after_its_cleanup(monkeypatch):
+    with ChaosCluster(ClusterOptions(nodes=(), stores=(), stop_ms=50)) as cluster:
+        process = cluster.spawn("job", ["sleep", "600"]).process
+        folder = cluster.data
+        monkeypatch.setattr(Program, "send_signal", lambda *_: None)  # as if it hung in the kernel
+        try:
+            with pytest.raises(ClusterError, match="a process of job did not exit"):
+                cluster.stop()
+        finally:
+            process.kill()
+            process.wait()
+    assert not folder.exists()
+
+
 def spawn_server(cluster, name):
     port = find_free_port()
     cluster.spawn(name, [sys.executable, "-S", "-c", SERVER, port], port=port)
@@ -159,6 +191,36 @@ def test_fault_need_not_reach_a_server_that_it_does_not_name(cluster):
     cluster.partition(["db", "helper"])
     with pytest.raises(ClusterError, match="no effect on helper,"):
         cluster.stop()
+
+
+def test_fault_that_had_no_effect_does_not_hide_a_failure():
+    def fail():
+        with ChaosCluster(ClusterOptions(nodes=(), stores=())) as cluster:
+            spawn_server(cluster, "db")
+            cluster.partition("db")
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        fail()
+
+
+@pytest.mark.parametrize(
+    ("named", "pair", "links", "missed"),
+    [
+        ("app *", ("app", "*"), [("app", "db")], ""),
+        ("app *", ("*", "app"), [("app", "db")], ""),
+        ("app *", ("app", "*"), [("job", "db")], "helper"),
+        ("app *", ("*", "app"), [("job", "db")], "helper"),
+        ("app job", ("app", "job"), [], ""),
+        ("db helper", ("db", "helper"), [], "db, helper"),
+    ],
+)
+def test_missed_servers_are_named_unless_a_fault_reaches_another(named, pair, links, missed):
+    arguments = {"db", "helper"}, set(named.split()), {pair}, set(links)
+    first, _, _ = missed.partition(",")
+    refusal = pytest.raises(ClusterError, match=rf"on {missed}, whose.*address\('{first}'\)")
+    with refusal if missed else nullcontext():
+        check_servers_were_reached(*arguments)
 
 
 def test_node_that_the_guide_adds_is_subject_to_faults():

@@ -1,6 +1,7 @@
 """The KV size of each layer type, against sums by hand."""
 
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -92,6 +93,7 @@ def test_kv_size_comes_from_the_config(save, config, size):
 def test_prompt_stores_one_window_or_state(save, query, config, size):
     model = save(config, name="config.json")
     assert count_prompt_bytes(model, 5_000) == size
+    assert count_prompt_bytes(str(Path(model).parent), 5_000) == size
     plan = query("plan", save({"prompt": list(range(5_000))}), "--model", model, "--policy=lru")
     assert plan["working_set_bytes"] == pytest.approx(size, rel=0.005)
     assert "each prompt is assumed to store" in " ".join(plan["notes"])

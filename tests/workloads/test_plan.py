@@ -75,7 +75,8 @@ def test_plan_needs_block_size_if_it_cannot_be_inferred(tmp_path, capsys):
 @pytest.fixture(autouse=True)
 def forget_custom_policy():
     yield
-    POLICIES.pop(f"{__name__}:evict_newest", None)
+    for name in [name for name in POLICIES if name.startswith(__name__)]:
+        del POLICIES[name]
 
 
 def evict_newest(candidate, now_ms, weights):
@@ -91,6 +92,19 @@ def test_plan_runs_a_custom_policy(trace, query, monkeypatch, parallel_from):
     (row,) = plan["rows"]
     assert row["hit_rates"]["lru"] == 0
     assert row["hit_rates"][mine] >= 0.4
+
+
+def evict_oldest(candidate, now_ms, weights):
+    return (candidate.last_touch,)
+
+
+def test_custom_policy_may_evict_a_parent_before_the_tails_of_other_prompts():
+    """The window is built again after each batch, and then has the parents of evicted chunks."""
+    prompts = [make_group_ids([(number, chunk) for chunk in range(10)]) for number in range(11)]
+    chains = [*prompts, *reversed(prompts)]
+    hits = list(simulate_prefix_hit_lengths(chains, 100, f"{__name__}:evict_oldest"))
+    assert hits == list(simulate_prefix_hit_lengths(chains, 100, "lru"))
+    assert hits[11:18] == [10] * 7
 
 
 def score_only_the_example(candidate, now_ms, _weights):
