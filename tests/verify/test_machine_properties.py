@@ -1,9 +1,10 @@
 """`sometimes`, `eventually`, `fair`, `initial_states` and final states, case by case."""
 
 import json
-from enum import Enum
+from enum import Enum, StrEnum
 from itertools import count, repeat
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 from transitions import Machine
@@ -72,6 +73,27 @@ def test_premise_and_goal_may_hold_in_one_state():
     assert check_machine(0, follow("0 a 1, 1 b 2"), eventually=[(is_one, is_one)])
 
 
+def test_verdict_names_the_premise_that_no_goal_follows():
+    eventually = [(lambda state: state != 9, is_nine)]
+    result = check_machine(0, follow("0 a 2, 2 b 9, 9 c 1"), eventually=eventually)
+    assert "after the premise of eventually[0] at step 3;" in result.what
+
+
+@pytest.mark.parametrize("goals", [[is_one, is_nine], (is_nine,), (is_one, is_one, is_nine)])
+def test_each_function_in_a_sequence_is_a_goal(goals):
+    result = check_machine(0, follow("0 a 1"), eventually=goals)
+    assert result.what.startswith("is_nine: never holds;")
+
+
+def test_stop_names_the_unfair_steps_of_its_last_state():
+    result = check_machine(0, follow("0 a 1, 1 b 9"), eventually=[is_nine], fair="a".__eq__)
+    assert result.what.endswith("no enabled step is fair: b")
+
+
+def test_limit_on_states_does_not_limit_the_steps_of_one():
+    assert check_machine(0, follow("0 a 0, 0 b 0, 0 c 0"), [holds], max_states=1)
+
+
 def test_cycle_is_printed_and_drawn_after_its_premise():
     successors = follow("0 a 9, 9 b 1, 1 c 2, 2 d 3, 3 e 2")
     result = check_machine(0, successors, eventually=[is_nine, [is_one, is_nine]])
@@ -95,7 +117,9 @@ def test_long_cycle_needs_no_recursion():
 @pytest.mark.parametrize("name", ["sometimes", "eventually"])
 def test_incomplete_search_does_not_pass(name):
     options = {"successors": lambda state: [("+1", state + 1)], name: [is_one]}
-    assert check_machine(0, max_states=5, **options).outcome == "INCOMPLETE"
+    result = check_machine(0, max_states=5, **options)
+    assert result.outcome == "INCOMPLETE"
+    assert result.what.startswith("stopped at 5 states;")
     assert "depth 2000" in check_machine(initial_states=[0, -5000], **options).what
 
 
@@ -104,6 +128,31 @@ def test_incomplete_transitions_machine_gets_advice():
     result = check_machine(machine, eventually=[holds], max_states=1)
     assert result.outcome == "INCOMPLETE"
     assert result.what.endswith("faster to check as a `successors` function")
+
+
+def test_incomplete_search_names_what_grows_outside_the_model():
+    log = []
+    machine = Machine(states=["a"], initial="a")
+    machine.add_transition("go", "a", "a", after=lambda: log.append(1))
+    result = check_machine(machine, invariants=[holds], max_states=3)
+    assert "; changed outside the model: " in result.what
+
+
+def test_pass_says_what_was_not_tried():
+    steps = [["go", "a", "b"], ["back", "c", "a"]]
+    machine = Machine(states=["a", "b", "c"], initial="a", transitions=steps)
+    assert str(check_machine(machine, invariants=[holds])) == (
+        "never fired: back\n"
+        "FINE: no violation in all 2 states; automatic to_STATE triggers were not tried"
+    )
+    machine = Machine(states=["a", "b"], initial="a", transitions=steps[:1], auto_transitions=False)
+    assert str(check_machine(machine, invariants=[holds])) == "FINE: no violation in all 2 states"
+
+
+def test_machine_without_an_enabled_trigger_is_refused_with_its_triggers():
+    machine = Machine(states=["a", "b"], initial="b", transitions=[["go", "a", "b"]])
+    with pytest.raises(BadMachine, match="the initial state enables none of go"):
+        check_machine(machine, invariants=[holds])
 
 
 @pytest.mark.parametrize("endless", [count, lambda: repeat(0)])
@@ -148,11 +197,55 @@ def test_condition_that_changes_its_mind_is_refused():
         check_machine(0, follow("0 a 1"), sometimes=[lambda _: next(calls) < 2])
 
 
+def test_key_order_that_only_the_goal_reads_is_explored():
+    def successors(state):
+        return [] if state else [("ab", {"a": 1, "b": 1}), ("ba", {"b": 1, "a": 1})]
+
+    result = check_machine({}, successors, goal=lambda state: [*state] == ["a", "b"])
+    assert (result.outcome, result.steps) == ("LIVENESS", ["ba"])
+
+
+@pytest.mark.parametrize(
+    "options", [{"eventually": [is_nine]}, {"eventually": [is_one], "sometimes": [is_one]}]
+)
+def test_trace_that_cannot_be_replayed_is_not_printed(options):
+    edges = {0: [("a", 1)], 1: []}
+
+    def remove_steps(label):
+        edges[0] = []
+        return True
+
+    with pytest.raises(BadMachine, match="data outside the state"):
+        check_machine(0, edges.get, fair=remove_steps, **options)
+
+
+def add_item(state):
+    state.append(1)
+    return True
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ({"invariants": [add_item]}, "add_item"),
+        ({"sometimes": [lambda state: state.append(1)]}, r"sometimes\[0\]"),
+    ],
+)
+def test_function_that_changes_its_state_is_named(options, name):
+    with pytest.raises(BadMachine, match=f"^{name} changed a state in place"):
+        check_machine([], lambda _: [("a", [])], **options)
+
+
 def reuse_one_state():
     state = {}
     for number in range(2):
         state["number"] = number
         yield state
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
 
 
 def forget_to_return(state):
@@ -165,7 +258,14 @@ def forget_to_return(state):
         ({}, "nothing to check"),
         ({"sometimes": is_one}, "`sometimes` must be a list"),
         ({"sometimes": [True]}, "but has True"),
-        ({"sometimes": [forget_to_return]}, "must return True or False, not None"),
+        ({"sometimes": [forget_to_return]}, "forget_to_return must return True or False, not None"),
+        ({"sometimes": [lambda _: 5]}, r"sometimes\[0\] must return True or False, not 5"),
+        ({"invariants": [str]}, "str must return True or False, not '0'"),
+        ({"deadlocks": is_one}, "`deadlocks` must be True or False"),
+        ({"goal": 9}, "`goal` a function"),
+        ({"eventually": [9]}, "pairs, but has 9"),
+        ({"initial_states": Point(0, 1)}, "must be a list of states"),
+        ({"initial_states": [0, Machine()]}, "cannot list machines"),
         ({"eventually": is_one}, "`eventually` must be a list"),
         ({"eventually": (is_one, is_nine)}, "ambiguous"),
         ({"eventually": [(is_one,)]}, "pairs, but has"),
@@ -179,7 +279,6 @@ def forget_to_return(state):
         ({"initial_states": {"a": 1}}, "must be a list of states"),
         ({"initial_states": (1 / 0 for _ in "a")}, "raises ZeroDivisionError"),
         ({"initial_states": reuse_one_state()}, "changed a state in place"),
-        ({"initial_states": [Machine()]}, "cannot list machines"),
         ({"initial_states": None}, "pass an initial state"),
         ({"initial": None}, "not both"),
         ({"successors": [holds]}, "pass an initial state and `successors`"),
@@ -219,6 +318,42 @@ def test_initial_and_final_states_may_be_enums(kind):
     states = [{"name": Phase.OFF, "final": True}, Phase.ON]
     machine = kind(states=states, initial=Phase.OFF, transitions=[["stop", Phase.ON, Phase.OFF]])
     assert check_machine(machine, initial_states=[Phase.ON, "ON"], deadlocks=True).states == 2
+
+
+class Power(StrEnum):
+    OFF = "0"
+    ON = "1"
+
+
+def test_nested_machine_starts_in_an_enum_that_is_a_string():
+    steps = [["stop", Power.ON, Power.OFF]]
+    machine = HierarchicalMachine(states=Power, initial=Power.OFF, transitions=steps)
+    assert check_machine(machine, initial_states=[Power.ON], deadlocks=True).steps == ["stop"]
+
+
+def test_initial_state_may_list_parallel_states():
+    regions = [{"name": name, "children": ["a", "b"], "initial": "a"} for name in "xy"]
+    machine = HierarchicalMachine(states=["off", {"name": "on", "parallel": regions}])
+    machine.add_transition("start", "off", "on")
+    start = ["on_x_b", "on_y_a"]
+    result = check_machine(machine, initial_states=[start], deadlocks=True)
+    assert result.trace[0]["state"] == start
+
+
+def test_initial_state_of_another_machines_model_is_one_of_that_machine():
+    own, other = SimpleNamespace(), SimpleNamespace()
+    machine = Machine(own, states=["a", "b"], initial="a", transitions=[["go", "a", "b"]])
+    second = Machine(other, states=["x", "y"], initial="x", transitions=[["run", "x", "y"]])
+    starts = [{"other[0].state": "y"}]
+    result = check_machine(machine, initial_states=starts, sometimes=[lambda _: bool(second)])
+    assert (result.states, result.unfired) == (2, ["other[0].run"])
+
+
+def test_field_of_several_models_needs_its_prefix():
+    models = [SimpleNamespace(), SimpleNamespace()]
+    machine = Machine(models, states=["a", "b"], initial="a", transitions=[["go", "a", "b"]])
+    with pytest.raises(BadMachine, match=r"such as 'model\[0\]\.state'"):
+        check_machine(machine, initial_states=[{"state": "b"}], deadlocks=True)
 
 
 @pytest.mark.parametrize("kind", [Machine, HierarchicalMachine])
@@ -295,6 +430,9 @@ def test_command_checks_options_without_invariants(write_module, capsys, name):
         ('check_options = {"eventually": [goal]}\nfair = bool', "initial", 0, "`fair` is not"),
         ("eventually = [goal]", "initial", 2, "`eventually` is not checked"),
         ('check_options = {"always": [goal]}', "initial", 2, "must be a dictionary"),
+        ("check_options = [goal]", "initial", 2, "must be a dictionary"),
+        ("", "initial", 2, "does not define 'invariants'"),
+        ("invariants = [goal]\ndel successors", "initial", 2, "does not define 'successors'"),
         ('check_options = {"sometimes": [goal]}', "successors", 2, "name the initial state"),
         ("check_options = dict(sometimes=[goal], initial_states=[1])", "initial", 2, ":successors"),
     ],
@@ -303,6 +441,28 @@ def test_command_reports_each_outcome(write_module, capsys, text, name, code, me
     write_module(text)
     assert main(["check", f"mine.py:{name}"]) == code
     assert message in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        'fair = None\ncheck_options = {"eventually": [goal], "fair": fair}',
+        'check_options = {"eventually": [(goal, goal)]}',
+    ],
+)
+def test_command_does_not_warn_of_an_option_that_it_checks(write_module, capsys, options):
+    write_module(options)
+    assert check_module("mine.py:initial")
+    assert capsys.readouterr().err == ""
+
+
+def test_command_checks_a_machine_from_several_states(write_module):
+    write_module(
+        "from transitions import Machine\n"
+        'machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "b", "a"]])\n'
+        'check_options = {"initial_states": ["b"], "sometimes": [bool]}'
+    )
+    assert check_module("mine.py:machine").states == 2
 
 
 def test_search_reports_its_progress(write_module):

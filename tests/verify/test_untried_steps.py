@@ -82,6 +82,13 @@ def test_chained_trigger_needs_the_first_ones_arguments():
         check_machine(machine, invariants=[bool])
 
 
+def test_missing_argument_hides_a_deadlock_but_no_violation():
+    machine = make_switch(after=lambda amount=0: amount)
+    assert check_machine(machine, invariants=[lambda model: model.is_off()]).outcome == "SAFETY"
+    with pytest.raises(BadMachine, match="'flip' needs arguments"):
+        check_machine(machine, deadlocks=True)
+
+
 def test_bound_and_unread_parameters_are_accepted():
     seat = 1
     callbacks = [
