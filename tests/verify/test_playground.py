@@ -1,9 +1,11 @@
 """The playground's Python side. `tests/project/test_play.py` drives its pages in a browser."""
 
+import gc
 import json
 import random
 import re
 import sys
+import weakref
 from itertools import pairwise
 
 import pytest
@@ -99,6 +101,7 @@ def test_trace_lists_what_each_step_has_changed():
     assert crash == ["n1: up → down", "copy 1 on n1: RESERVED → none"]
     assert "lease of n1: valid → ended" in expiry
     assert shown["before"]["directory"]["leases"] == {"n1": True, "n2": True}
+    assert not shown["before"]["nodes"]["n1"]["up"]
 
 
 def test_trace_shows_holds_refusals_and_deferred_evictions():
@@ -153,6 +156,15 @@ def test_stopped_search_leaves_the_world_usable():
         page.find_counterexample("lost_messages", "", [], lambda n: counts.append(n) or n < 100)
     assert counts == [0, 50, 100]
     assert search("lost_messages", "") == expected
+
+
+def test_world_that_the_page_has_dropped_is_freed():
+    describe(OPENING, [0])
+    world = weakref.ref(page._build_world(OPENING, ""))
+    page._build_world.cache_clear()
+    describe("held_group", [])
+    gc.collect()
+    assert world() is None
 
 
 def test_livelock_is_shown_from_the_step_that_makes_it_certain():
@@ -241,6 +253,18 @@ def test_editor_quotes_only_the_current_code_in_a_traceback(check):
     assert result["command"] == ""
     assert re.findall(r'File "(.*)"', result["text"]) == ["lock.py"]
     assert "b = 2 / 0" in result["text"]
+
+
+def test_editor_checks_the_model_that_is_named_machine(check):
+    result = check(
+        "from transitions import Machine\n"
+        "class Door: pass\n"
+        "initial = 'a'\n"
+        "machine = Door()\n"
+        "Machine(machine, states=['a', 'b'], initial=initial, transitions=[['go', 'a', 'b']])\n"
+        "invariants = [bool]\n"
+    )
+    assert (result["command"], result["outcome"]) == ("pinfold check lock.py:machine", "FINE")
 
 
 def test_editor_limits_the_output(check):
