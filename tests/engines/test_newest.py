@@ -71,6 +71,7 @@ SGLANG = [
     "test_sglang.py",
     "test_sglang_engine.py",
     "test_sglang_guards.py",
+    "test_sglang_hooks.py",
     "test_sglang_pools.py",
     "test_sglang_windows.py",
 ]

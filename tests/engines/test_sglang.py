@@ -207,10 +207,13 @@ def storage_factory(empty_tenant_options, model, monkeypatch):
             return make_storage_in_environment(args, resolved, options)
 
     def make_storage_in_environment(args, resolved, options):
-        arguments = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
-            args or {}
-        )
-        parsed = ServerArgs(**arguments)
+        defaults = {
+            "model_path": str(model),
+            "served_model_name": "alias",
+            "device": "cpu",
+            "hicache_storage_backend": "dynamic",
+        }
+        parsed = ServerArgs(**defaults | (args or {}))
         parsed.resolve_once()
         parsed.check_server_args()
         runtime_context.publish(parsed, role="scheduler")

@@ -7,7 +7,6 @@ Every rank has its own scheduler, and receives the same requests.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any, Final
@@ -20,7 +19,6 @@ from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCach
 from pinfold.engines.sglang.identity import ServerIdentity
 from pinfold.engines.versions import require_attributes
 
-log = logging.getLogger("pinfold.engines.sglang")
 REQUIRED_REQUESTS: Final = (
     "BeginWeightUpdateReqInput",
     "EndWeightUpdateReqInput",
@@ -63,6 +61,15 @@ def may_change_weights(request: Any) -> bool:
             return request.method not in READ_ONLY_RPCS
         case _:
             return "Weight" in name and name not in READ_ONLY_REQUESTS
+
+
+@cache
+def may_have_missed_updates() -> bool:
+    """Return whether this process's first backend, which installs the hooks, came at run time.
+
+    SGLang's argument names such a backend only after its attachment, on every rank.
+    """
+    return runtime_context.get_memory().hicache_storage_backend != "dynamic"
 
 
 def follow_weights(backend: object, identity: ServerIdentity) -> None:
@@ -136,11 +143,6 @@ class SchedulerHooks:
 
 @cache
 def _install_hooks() -> SchedulerHooks:
-    if runtime_context.get_memory().hicache_storage_backend != "dynamic":
-        log.warning(
-            "pinfold: cannot see all weight updates that preceded this attachment; if there were "
-            "any, flush the cache and clear the storage backend before the next request"
-        )
     hooks = SchedulerHooks()
     _wrap_method(scheduler.TypeBasedDispatcher, "__call__", hooks.on_request)
     _wrap_method(scheduler.ScheduleBatch, "prepare_for_extend", hooks.on_batch)

@@ -131,6 +131,7 @@ def build_server_identity(
     server_id: str,
     *,
     respelled: dict[str, Any],
+    may_be_updated: bool,
     model: str,
     revision: str,
     revision_file: str,
@@ -139,7 +140,8 @@ def build_server_identity(
 
     `context` is SGLang's module `runtime_context`, and `settings` is the result of
     `describe_settings`. `parts` describes the engine, its model and its KV layout. The values in
-    `respelled` replace those of the arguments.
+    `respelled` replace those of the arguments. With `may_be_updated`, only `revision` can name the
+    weights.
     """
     require_attributes(
         "SGLang",
@@ -161,6 +163,10 @@ def build_server_identity(
         return identify_model_weights(path, commit, load_format=load_format, loaded_ns=started_ns)
 
     def identify_main_weights() -> Weights:
+        if may_be_updated:
+            raise Unidentified(
+                "the storage backend was first attached at run time, possibly after an update"
+            )
         sources = {
             "--weight-cache-mode": args.weight_cache_mode not in ("off", "daemon"),
             "--modelopt-checkpoint-restore-path": args.modelopt_checkpoint_restore_path,

@@ -139,13 +139,14 @@ def test_kv_that_outlives_an_update_is_not_stored(engines, trained):
     assert "still has KV of its earlier weights" in one.engine.read_log()
 
 
-def attach_backend(server):
+def replace_backend(server, **options):
     config = json.loads(read_command_from_docs("sglang", "")[-1]) | LONG_PREFETCH | server.options
     del config["revision_file"]
+    assert server.engine.post("detach_hicache_storage")
     assert server.engine.post(
         "attach_hicache_storage",
         hicache_storage_backend="dynamic",
-        hicache_storage_backend_extra_config_json=json.dumps(config),
+        hicache_storage_backend_extra_config_json=json.dumps(config | options),
     )
 
 
@@ -155,14 +156,15 @@ def test_backend_attached_at_run_time_follows_updates(endpoint, initial, trained
     another_backend = "--hicache-storage-backend=file"
     with SGLang.start_pair(initial, endpoint, tmp_path, lora, another_backend) as (one, other):
         for server in (one, other):
-            assert server.engine.post("detach_hicache_storage")
-            attach_backend(server)
-            assert "cannot see all weight updates that preceded" in server.engine.read_log()
+            replace_backend(server)
+            assert "first attached at run time" in server.engine.read_log()
+        assert count_shared_tokens(one, other) == (0, 0)
+        for server in (one, other):
+            replace_backend(server, revision="initial")
         assert count_shared_tokens(one, other) == (ALL, ALL)
         update_from_tensors(one.engine, trained)
         assert count_shared_tokens(one, other) == (0, 0)
-        assert one.engine.post("detach_hicache_storage")
-        attach_backend(one)
+        replace_backend(one, revision="initial")
         assert count_shared_tokens(one, other) == (0, 0)
 
 

@@ -1,0 +1,120 @@
+"""An SGLang server's name follows the requests to its scheduler, and only those that it sees."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.engines.helpers import require_engine
+from tests.engines.test_sglang import (  # noqa: F401  fixtures
+    KEYS,
+    PAGES,
+    name_and_clear,
+    storage_factory,
+    store_pages,
+    stub_imports_fixture,
+)
+
+# ruff: noqa: F811  the imported fixture `storage_factory` is an argument of the tests
+
+pytestmark = require_engine("sglang")
+UPDATE = "UpdateWeightFromDiskReqInput"
+
+
+@pytest.fixture(autouse=True)
+def _start_without_updates(monkeypatch):
+    """The hooks remember the first attachment and the updates of their process."""
+    from pinfold.engines.sglang import hooks
+
+    monkeypatch.setattr(hooks._install_hooks(), "has_seen_update", False)
+    hooks.may_have_missed_updates.cache_clear()
+    yield
+    hooks.may_have_missed_updates.cache_clear()
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "revision"
+
+
+def send_request(name, *, success=True):
+    """Pass a request through SGLang's dispatcher."""
+    from sglang.srt.managers.scheduler import TypeBasedDispatcher
+
+    kind = type(name, (), {})
+    response = SimpleNamespace(success=success)
+    assert TypeBasedDispatcher([(kind, lambda _: response)])(kind()) is response
+
+
+def read_revision(storage):
+    """Return the name of the weights, or "private"."""
+    _, revision = storage.identity.name
+    return "private" if revision.startswith("private-") else revision.partition("#")[0]
+
+
+@pytest.mark.parametrize("earlier_backend", [None, "file"])
+def test_backend_first_attached_at_run_time_shares_only_with_a_revision(
+    storage_factory, caplog, earlier_backend
+):
+    late = {"hicache_storage_backend": earlier_backend}
+    assert read_revision(storage_factory(late)) == "private"
+    assert "at run time, possibly after an update; set the option revision" in caplog.text
+    store_pages(storage_factory(late, revision="v1"))
+    assert storage_factory(late, revision="v1").batch_exists(KEYS) == PAGES
+    assert read_revision(storage_factory()) == "private", "a later backend has seen no more"
+
+
+def test_backend_that_is_attached_again_shares_until_an_update(storage_factory):
+    detached = {"hicache_storage_backend": None}
+    store_pages(storage_factory())
+    assert storage_factory(detached).batch_exists(KEYS) == PAGES
+    send_request(UPDATE)
+    assert read_revision(storage_factory(detached)) == "private"
+    assert read_revision(storage_factory(detached, revision="v1")) == "private"
+
+
+def test_update_in_sglangs_arguments_overrides_the_revision(storage_factory):
+    late = {"hicache_storage_backend": None}
+    storage = storage_factory(late, resolved={"weight_version": "2"}, revision="v1")
+    assert read_revision(storage) == "private"
+
+
+def test_only_an_update_makes_a_server_private(storage_factory):
+    storage = storage_factory(revision="v1")
+    send_request("GetWeightsByNameReqInput")
+    assert read_revision(storage) == "v1"
+    send_request(UPDATE)
+    assert read_revision(storage) == "private"
+
+
+@pytest.mark.parametrize(
+    ("successes", "name", "revision"),
+    [
+        ([], "v1", "v1"),
+        ([], "v2", "private"),
+        ([True], "v1", "private"),
+        ([True], "v2", "v2"),
+        ([False], "v1", "private"),
+        ([False], "v2", "private"),
+        ([True, False], "v2", "private"),
+        ([False, True], "v2", "v2"),
+    ],
+    ids=str,
+)
+def test_new_name_needs_a_successful_update_and_the_last_name_needs_none(
+    storage_factory, file, successes, name, revision
+):
+    storage = storage_factory(revision_file=str(file))
+    send_request(UPDATE)
+    name_and_clear(storage, file, "v1")
+    for success in successes:
+        send_request(UPDATE, success=success)
+    name_and_clear(storage, file, name)
+    assert read_revision(storage) == revision
+
+
+def test_clear_without_a_new_name_says_how_to_share_again(storage_factory, file, caplog):
+    storage = storage_factory(revision_file=str(file))
+    send_request(UPDATE)
+    storage.clear()
+    assert read_revision(storage) == "private"
+    assert f"version is unknown; write it to {file} before each reset" in caplog.text
