@@ -42,6 +42,12 @@ IDENTITY_TRAITS: Final = frozenset(
 """Traits that are part of the identity themselves. Release 0.6 could give such servers one identity
 for different formats, so they must not find its pages, even with default settings.
 """
+QUICK_REDUCE_VARIABLES: Final = (
+    "ROCM_QUICK_REDUCE_QUANTIZATION",
+    "ROCM_QUICK_REDUCE_CAST_BF16_TO_FP16",
+    "ROCM_QUICK_REDUCE_MAX_SIZE_BYTES_MB",
+)
+"""The first turns on a lossy all-reduce. The others have no effect without it."""
 
 
 def describe_settings(storage_config: Any) -> dict[str, Any]:
@@ -93,7 +99,12 @@ def _read_changed_variables(traits: Collection[str]) -> dict[str, Any]:
             default = variable.default() if callable(variable.default) else variable.default
             if (value := variable.get()) != default:
                 changed[f"envs.{name}"] = value
-    # SGLang reads this one without declaring it.
-    if partition := os.environ.get("SGLANG_PP_LAYER_PARTITION"):
-        changed["envs.SGLANG_PP_LAYER_PARTITION"] = partition
-    return changed
+    return changed | _read_undeclared_variables()
+
+
+def _read_undeclared_variables() -> dict[str, str]:
+    """SGLang reads these without declaring them."""
+    names = ["SGLANG_PP_LAYER_PARTITION"]
+    if os.environ.get("ROCM_QUICK_REDUCE_QUANTIZATION") not in (None, "", "NONE"):
+        names += QUICK_REDUCE_VARIABLES
+    return {f"envs.{name}": value for name in names if (value := os.environ.get(name))}
