@@ -36,3 +36,7 @@ def skip_time(_, seconds):
 def have_lookups_ended(engine):
     catalog = engine.core.scheduler.connector._catalog
     return not any(catalog.get_lookup(name).is_pending() for name in engine.core.scheduler.requests)
+
+
+def outdate_all_answers(_engine):
+    patch("pinfold.engines.vllm.request_lookup.OUTDATED_S", 0).start()

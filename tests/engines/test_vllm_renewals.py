@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from functools import cached_property
 from itertools import pairwise
 from threading import Event
+from unittest.mock import Mock
 
 import pytest
 
@@ -313,3 +314,71 @@ def test_aborted_requests_leave_no_renewal_and_no_pin(start, may_answer):
     assert not clocked.catalog._answers.running
     assert not chunks._pinned_bytes
     assert not clocked.catalog.places._waiting
+
+
+def test_front_of_a_fast_queue_is_renewed_as_requests_start(start):
+    clocked = start()
+    names = clocked.add_misses(12, chunks=FULL_STEP - 1)
+    clocked.lookups.clear()
+    clocked.now_s += 6
+    clocked.step_s = 0.001
+    clocked.run_until_started(*names)
+    assert {name for name, _ in clocked.lookups} >= set(names[2:])
+
+
+def test_quick_renewal_costs_no_step(start, monkeypatch):
+    clocked = start()
+    [name] = clocked.add(DOCUMENT)
+    clocked.other.serve_cold(DOCUMENT)
+    clocked.now_s += 11
+    monkeypatch.setattr("pinfold.engines.queueing.QUICK_LOOKUP_S", 60)
+    clocked.step()
+    assert len(clocked.loads) == 1
+    assert clocked.count_cached_chunks(name) == [len(DOCUMENT)]
+
+
+def test_first_of_a_long_outdated_queue_is_renewed_at_its_turn(start, monkeypatch):
+    clocked = start(device_prompts=100)
+    first, *_ = clocked.add_misses(200)
+    clocked.now_s += 11
+    monkeypatch.setattr("pinfold.engines.queueing.QUICK_LOOKUP_S", 60)
+    assert len(clocked.run_until_started(first)) == 1
+
+
+def test_outdated_request_that_reads_no_cache_stores_its_prompt(start):
+    clocked = start()
+    request = clocked.engine.make_request(DOCUMENT)
+    request.skip_reading_prefix_cache = True
+    name = clocked.engine.add_request(request)
+    wait(clocked.catalog._answers.running.copy())
+    clocked.now_s += 11
+    assert clocked.count_cached_chunks(name) == [0]
+    assert clocked.other.serve_cold(DOCUMENT) == [len(DOCUMENT)]
+
+
+def test_idle_step_waits_briefly_for_a_renewal(start, monkeypatch):
+    clocked = start()
+    [name] = clocked.add(DOCUMENT)
+    clocked.now_s += 11
+    clocked.may_answer.clear()
+    brief_wait = Mock()
+    monkeypatch.setattr("pinfold.engines.vllm.manager.wait", brief_wait)
+    clocked.step()
+    assert clocked.catalog.get_lookup(name).get_latest().result in brief_wait.call_args.args[0]
+
+
+def test_shutdown_ends_the_threads_of_renewals(start):
+    clocked = start()
+    clocked.add(DOCUMENT)
+    clocked.now_s += 11
+    clocked.step()
+    [thread] = clocked.catalog._renewer._threads
+    clocked.engine.scheduler.connector.shutdown()
+    assert not thread.is_alive()
+
+
+def test_scheduler_without_a_queue_is_refused_at_its_start(start):
+    scheduler = start().engine.scheduler
+    del scheduler.kv_holding_waiting
+    with pytest.raises(RuntimeError, match="has no kv_holding_waiting"):
+        scheduler.connector.bind_gpu_block_pool(scheduler.kv_cache_manager.block_pool)

@@ -127,20 +127,57 @@ def test_source_misses_from_its_timeout_until_a_probe_succeeds(start, model):
     assert not manager.places._requests
 
 
-def test_log_names_the_source_that_is_off_and_its_return(start, monkeypatch):
-    sources = start()
+@pytest.fixture
+def lines(monkeypatch):
+    """The adapter's lines about sources."""
     lines = []
+
+    def record(text, *args):
+        if " hits from " in text:
+            lines.append(text % args)
+
     for level in ("warning", "info"):
-        record = lambda text, *args: lines.append(text % args)  # noqa: E731
         monkeypatch.setattr(f"pinfold.engines.vllm.model.log.{level}", record)
+    return lines
+
+
+def test_log_names_the_source_that_is_off_and_its_return(start, lines):
+    sources = start()
     sources.hang_ssd()
     assert sources.serve(ON_SSD, IN_DRAM) == [0, CHUNKS]
     sources.is_ssd_hung = False
     sources.now_s += 10
     assert sources.serve(ON_SSD) == [CHUNKS]
-    off, back = [line for line in lines if " hits from " in line]
+    off, back = lines
     assert off.startswith("pinfold: recomputing hits from n1/SSD, because a load from it has timed")
     assert back == "pinfold: loading hits from n1/SSD again"
+
+
+def test_timeout_in_a_quiet_minute_is_logged_by_a_later_hit(start, lines):
+    sources = start()
+    sources.hang_ssd()
+    sources.is_ssd_hung = False
+    assert sources.serve(ON_SSD) == [CHUNKS]
+    sources.hang_ssd()
+    assert len(lines) == 2
+    sources.is_ssd_hung = False
+    sources.now_s += 60
+    assert sources.serve(ON_SSD) == [CHUNKS]
+    assert ["has timed out" in line for line in lines] == [True, False] * 2
+
+
+@pytest.mark.parametrize(
+    ("load_s", "reason"), [(1_000 * HOUR_S, "it is too slow"), (0, "of other loads")]
+)
+def test_log_says_why_a_slow_hit_is_declined(start, lines, load_s, reason):
+    sources = start()
+    rates = sources.engine.scheduler.connector._manager.rates
+    rates.estimate_prefill_s = lambda *_: 1
+    rates.estimate_load_s = lambda _: load_s
+    rates.estimate_shared_load_s = lambda _: 1_000 * HOUR_S
+    assert sources.serve(ON_SSD) == [0]
+    [line] = lines
+    assert f"n1/SSD, because {reason}" in line
 
 
 def test_first_hit_after_a_pause_waits_for_its_probe(start):

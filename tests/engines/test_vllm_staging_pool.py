@@ -15,6 +15,7 @@ from tests.engines.pool_controls import (
     allow_stores,
     control_stores_and_clock,
     have_lookups_ended,
+    outdate_all_answers,
     skip_time,
 )
 from tests.engines.transfer_paths import start_engine_on_path
@@ -80,6 +81,13 @@ def test_hit_waits_for_stores_within_a_bound(empty_tenant_options, model):
         [hit] = add_looked_up_requests(llm, [HITS[2]])
         assert llm.run_steps(5) == {}
         llm.run(allow_stores, True)
+        assert llm.run_steps(None)[hit]["cached"] == 512
+
+
+def test_outdated_hit_is_renewed_and_loaded(empty_tenant_options, model):
+    with start_with_empty_pool(model, empty_tenant_options, HITS[:1]) as llm:
+        [hit] = add_looked_up_requests(llm, HITS[:1])
+        llm.run(outdate_all_answers)
         assert llm.run_steps(None)[hit]["cached"] == 512
 
 

@@ -3,6 +3,10 @@
 `test_newest.py` repeats most tests on newer releases of vLLM.
 """
 
+from dataclasses import make_dataclass
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
 
 from tests.engines.forked import make_prompt
@@ -67,3 +71,37 @@ def test_limits_hold_with_the_partial_tail_of_a_recurrent_model(
             limited = make_prompt(limit, 600 if limit else 100)
             llm.ask(limited, params={"max_offload_tokens": limit}, tokens=2)
             assert ask_without_own_cache(llm, limited)["cached"] <= limit
+
+
+@pytest.fixture
+def guarded(monkeypatch):
+    """A scheduler and a connector whose guarded methods return their argument."""
+    from pinfold.engines.vllm import transfer_params
+
+    guarded = Mock(add_request=lambda request: request, build_connector_meta=lambda step: step)
+    monkeypatch.setattr(transfer_params, "find_starting_scheduler", lambda: guarded)
+    monkeypatch.setattr(transfer_params, "log", guarded.log)
+    transfer_params.guard_transfer_params(guarded)
+    return guarded
+
+
+@pytest.mark.parametrize("params", NOT_OBJECTS, ids=str)
+def test_params_that_are_no_object_are_dropped_with_a_warning(guarded, params):
+    request = guarded.add_request(SimpleNamespace(kv_transfer_params=params))
+    assert request.kv_transfer_params is None
+    guarded.log.warning_once.assert_called_once()
+
+
+@pytest.mark.parametrize(("limit", "offered"), [(None, 2), (96, 2), (95, 1), (0, 0)])
+def test_only_states_within_the_limit_are_offered(guarded, limit, offered):
+    states = [(1, 7, 64), (1, 8, 96)]
+    block_state = make_dataclass("BlockState", ["boundary_state_offloads"])({"request": states})
+    guarded.connector_scheduler._req_status = {"request": SimpleNamespace(max_offload_tokens=limit)}
+    step = guarded.build_connector_meta(SimpleNamespace(kv_connector_block_state=block_state))
+    assert step.kv_connector_block_state.boundary_state_offloads == {"request": states[:offered]}
+    assert block_state.boundary_state_offloads == {"request": states}, "other connectors get these"
+
+
+def test_step_without_a_block_state_is_passed_on(guarded):
+    step = SimpleNamespace(kv_connector_block_state=None)
+    assert guarded.build_connector_meta(step) is step
