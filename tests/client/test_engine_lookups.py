@@ -92,6 +92,39 @@ def test_miss_of_an_unfinished_request_is_not_reused(cache, shared):
     assert earlier.hit_tokens == 0
 
 
+@pytest.mark.parametrize(
+    ("sequences", "later", "has_missed"),
+    [
+        (FULL, "nothing", True),
+        (FULL, "hit", False),
+        (FULL, "miss", True),
+        (HYBRID, "hit", True),
+    ],
+)
+def test_own_store_is_missed_unless_a_later_lookup_has_found_all_of_it(
+    cache, shared, sequences, later, has_missed
+):
+    """A later lookup shares its chain, but not its window."""
+    earlier = look_up(shared, sequences)
+    assert not earlier.has_missed_stores(CHAIN)
+    shared.mark_stored(TEMPLATE, CHAIN)
+    if later == "hit":
+        store(cache, CHAIN)
+    if later != "nothing":
+        assert not look_up(shared, sequences).has_missed_stores(CHAIN)
+    assert earlier.has_missed_stores(CHAIN) == has_missed
+
+
+def test_lookup_counts_as_running_until_it_ends(shared):
+    lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
+    result = Future()
+    lookup.submit(SimpleNamespace(submit=lambda _: result))
+    assert lookup.is_pending()
+    assert shared.running == {result}
+    result.set_result(None)
+    assert not shared.running
+
+
 def test_hit_is_not_shared_with_another_adapter(cache, shared):
     store(cache, CHAIN)
     earlier = look_up(shared, FULL)

@@ -246,6 +246,15 @@ def test_long_queue_holds_only_a_failed_load(places):
     assert places.try_hold_again(2)
 
 
+def test_request_whose_load_has_failed_lengthens_the_queue_again(places):
+    start_hit(places, "failed")
+    for number in range(160):
+        places.add_request(number, 0, LONG_TOKENS)
+    assert places.may_hold()
+    places.end_load("failed", has_failed=True)
+    assert not places.may_hold()
+
+
 def test_queue_counts_the_prompts_that_do_not_run(places):
     start_hit(places, "loading")
     for name, tokens in (("running", 1), ("queued", 20), ("asking", 300)):

@@ -102,6 +102,21 @@ def test_equal_checksums_share_after_a_reset_whatever_the_start():
     assert name not in (SHARED, Engine().update(C), Engine(parts={"dtype": "fp8"}).update(B))
 
 
+def test_update_to_the_initial_weights_restores_the_checkpoints_name():
+    engine = Engine()
+    engine.update(B)
+    assert engine.update(A) == SHARED
+
+
+@pytest.mark.parametrize(
+    ("checksum", "extent"), [(A, "complete"), (PARTIAL_A, "partial, because a kernel hides some")]
+)
+def test_start_logs_how_much_the_checksum_covers(caplog, checksum, extent):
+    caplog.set_level("INFO")
+    Engine(checksum)
+    assert caplog.messages[-1] == f"pinfold: checksum of the weights: a ({extent})"
+
+
 def test_earlier_weights_need_a_reset_to_share_again():
     engine = Engine()
     engine.update(B)
@@ -215,6 +230,16 @@ def test_comparisons_take_at_most_a_tenth_of_the_time(
     assert done == comparisons
 
 
+def test_quiet_time_before_a_comparison_does_not_pay_for_it(monkeypatch):
+    now_s = 0
+    monkeypatch.setattr(comparison_budget, "monotonic", lambda: now_s)
+    budget = comparison_budget.ComparisonBudget()
+    now_s += 3_600
+    with budget.measure():
+        now_s += 3
+    assert not budget.has_time_left()
+
+
 def test_weights_that_a_kernel_has_taken_over_are_found():
     torch = pytest.importorskip("torch", reason="needs torch: make torch")
     from pinfold.engines.identity.weight_checksum import find_hidden_weight
@@ -240,6 +265,35 @@ def test_weights_that_a_kernel_has_taken_over_are_found():
     assert find(w13_weight=full, w2_weight_packed=empty)
     assert find(w13_weight=object(), w13_bias=full, quant_method=1)
     assert find(scale=torch.nn.Parameter(torch.ones(1, device="meta")))
+    assert find_hidden_weight([torch.nn.Embedding(1, 1, device="meta")]) == "Embedding"
+
+
+def test_checksum_sees_a_weight_that_only_a_cpu_kernel_has():
+    torch = pytest.importorskip("torch", reason="needs torch: make torch")
+    from pinfold.engines.identity.weight_checksum import compute_weight_checksum
+
+    matrix = torch.zeros(3, 2)
+    layer = torch.nn.Module()
+    layer.weight = torch.nn.Parameter(torch.empty(0))
+    layer.input_size = 3
+    layer.params_dtype = matrix.dtype
+    layer.cpu_linear = lambda inputs, *_: inputs @ matrix
+    before = compute_weight_checksum([layer])
+    assert compute_weight_checksum([layer]) == before
+    matrix[2, 1] = 1
+    assert compute_weight_checksum([layer]) != before
+
+
+def test_weights_from_inference_mode_have_a_fingerprint_that_follows_them():
+    torch = pytest.importorskip("torch", reason="needs torch: make torch")
+    from pinfold.engines.identity.live_weights import LiveWeights
+
+    with torch.inference_mode():
+        model = torch.nn.Linear(2, 2)
+        weights = LiveWeights(model)
+        before = weights.fingerprint().digest
+        model.weight += 1
+    assert weights.fingerprint().digest != before
 
 
 def test_checksum_sees_every_byte_of_every_weight(monkeypatch):

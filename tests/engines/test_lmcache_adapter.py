@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given, settings
 
+from pinfold.core.ids import group_id
 from pinfold.embed.local import LocalCache
 from pinfold.engines import batching
 from pinfold.engines.chunks import LOADS_MAX
@@ -281,11 +282,14 @@ def test_serialized_chunk_may_be_smaller_than_its_buffer(
     )
 
 
-def test_lmcache_job_that_raises_is_reported_as_failed(server: Callable[..., Any]) -> None:
+def test_lmcache_job_that_raises_is_reported_as_failed(server, adapter, caplog, monkeypatch):
+    monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
     instance = server()
     assert store_chunks(instance, KEYS, make_random_lmcache_memory_objects(1)) == -1
     assert load_chunks(instance, KEYS, make_random_lmcache_memory_objects(1)) == [False] * 4
     assert lookup_and_lock(instance, [replace(KEYS[0], object_group_id=7)]) == [False]
+    errors = [record.exc_info[0] for record in caplog.records if "a job failed" in record.msg]
+    assert errors == [ValueError, ValueError, KeyError]
 
 
 def test_lmcache_jobs_fail_without_blocking_if_unreachable(
@@ -398,3 +402,45 @@ def test_popular_prefix_of_another_cell_is_copied_home(adapter, two_cells):
             assert all(lookup_and_lock(second, keys))
         wait_until(lambda: all(load_chunks(only_home, keys, loaded)), "the prefix is copied")
     assert read_memory_object_bytes(*loaded) == read_memory_object_bytes(*stored)
+
+
+@pytest.mark.parametrize(("layout", "logged"), [("", "per chunk"), ("zstd", "zstd")])
+def test_lmcache_logs_its_identity(server, adapter, caplog, monkeypatch, layout, logged):
+    monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
+    server(layout=layout)
+    [line] = [line for line in caplog.messages if "identity: revision=v1 " in line]
+    assert f" layout={logged} " in line
+
+
+def test_misses_and_unlocked_hits_leave_no_record(server):
+    instance = server()
+    assert lookup_and_lock(instance, KEYS) == [False] * 4
+    store_chunks(instance, KEYS, make_random_lmcache_memory_objects(4))
+    assert lookup_and_lock(instance, KEYS) == [True] * 4
+    instance.submit_unlock(KEYS)
+    assert instance._chunks._pinned_bytes == {}
+    assert instance._remaining_locks == instance._lookups_by_chunk == {}
+
+
+@pytest.mark.parametrize(("field", "is_chain"), [("kv_rank", True), ("object_group_id", False)])
+def test_lookup_chains_each_ranks_chunks_unless_it_has_several_groups(server, field, is_chain):
+    instance = server()
+    keys = [replace(key, **{field: number}) for key in KEYS[:2] for number in range(2)]
+    lookup_and_lock(instance, keys)
+    layout = make_layout()
+    ids = [group_id(instance._make_key(key, layout.shapes, layout.dtypes)) for key in keys]
+    parents = [instance._chunks._parents.get(each) for each in ids[2:]]
+    assert parents == (ids[:2] if is_chain else [None, None])
+
+
+def test_close_leaves_no_thread_and_no_event(server):
+    instance = server()
+    lookup_and_lock(instance, KEYS)
+    store_chunks(instance, KEYS, make_random_lmcache_memory_objects(4))
+    event = instance.get_store_event_fd()
+    instance.close()
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(event)
+    [lookups] = instance._lookup_executor._threads
+    threads = lookups, instance._inventory._thread, *instance._chunks._threads._threads
+    assert not any(thread.is_alive() for thread in threads)

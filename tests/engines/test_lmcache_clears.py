@@ -2,7 +2,9 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import count
 from threading import Event
+from unittest.mock import Mock
 
 import pytest
 
@@ -102,6 +104,7 @@ def test_clear_leaves_the_shared_chunks_to_other_servers(manager, server, adapte
     manager.clear()
     adapter.log.removeHandler(caplog.handler)
     assert "LMCache was cleared, so the weights may have changed; to share" in caplog.text
+    assert "pinfold: identity: revision=private-" in caplog.text
     store_chunks(cleared, [later], [make_memory_object()])
     cleared.delete([earlier])
     assert lookup_and_lock(server(), [earlier, later]) == [True, False]
@@ -196,3 +199,25 @@ def test_chunk_that_was_locked_at_a_clear_is_not_stored(manager, server, keys, f
     assert manager.l1_managers()[0].report_status()["total_object_count"] == (0 if force else 1)
     assert store_chunks(cleared, keys, [make_memory_object()]) == -1
     assert lookup_and_lock(cleared, keys) == [False]
+
+
+def test_clear_does_not_reach_a_closed_adapter(manager, server):
+    closed = server()
+    closed.close()
+    closed.suspend_jobs = Mock()
+    manager.clear()
+    closed.suspend_jobs.assert_not_called()
+
+
+@pytest.mark.parametrize(("stores", "polls"), [(0, 0), (1, 4)])
+def test_clear_waits_for_locked_stores_for_a_second_at_most(manager, monkeypatch, stores, polls):
+    from pinfold.engines.lmcache import clears
+
+    time = Mock()
+    readings = count()
+    monkeypatch.setattr(clears, "time", time)
+    monkeypatch.setattr(clears, "monotonic", lambda: next(readings) / 5)
+    with monkeypatch.context() as patch:
+        patch.setattr(manager, "_store_controllers", {0: Mock(_status_in_flight_count=stores)})
+        manager.clear()
+    assert time.sleep.call_count == polls
