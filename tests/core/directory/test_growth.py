@@ -20,6 +20,7 @@ from pinfold.core.answers import Refused
 from pinfold.core.directory import Directory
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
+from pinfold.core.directory.records import large_tables
 from pinfold.core.directory.records.large_tables import split_large_tables
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.events import Tick
@@ -334,6 +335,17 @@ def test_no_dict_grows_with_the_number_of_groups(monkeypatch: pytest.MonkeyPatch
         (name, inner) for name, table in tables if type(table) is dict for inner in table.values()
     ]
     assert [name for name, table in tables if type(table) is dict and len(table) > 1_200] == []
+
+
+def test_split_table_keeps_its_order_while_others_are_staggered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(split_tables, "SPLIT_SIZE", 100)
+    monkeypatch.setattr(large_tables, "STAGGER_SIZE", 50)
+    state = Directory.blank("test")
+    state.copies.update(dict.fromkeys(range(100)))
+    split_large_tables(state)
+    assert (type(state.copies), list(state.copies)) == (split_tables.SplitTable, list(range(100)))
 
 
 def test_tables_of_equal_size_resize_at_different_insertions() -> None:

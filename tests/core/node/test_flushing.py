@@ -4,11 +4,11 @@ import pytest
 
 from pinfold.core import events, orders, requests
 from pinfold.core.effects import CloneInstance, Ready, ReleaseInstance
-from pinfold.core.ids import Reason, Tier
+from pinfold.core.ids import NOT_COUNTED, Reason, Tier
 from pinfold.core.node import flushing, tiering
 from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
 from pinfold.core.node.state import LocalMove, MovePurpose, OpKind, Stage, StorageOp, TierRoom
-from pinfold.core.reports import Condition, Heartbeat
+from pinfold.core.reports import NO_SPACE_REQUEST, Condition, Heartbeat
 from tests.support.bare_node import (
     C1,
     C2,
@@ -23,6 +23,7 @@ from tests.support.bare_node import (
     VERIFIED,
     add_copy,
     assert_ignored,
+    change_link,
     handle,
     make_context,
 )
@@ -268,3 +269,74 @@ def test_flush_returns_to_a_copy_whose_file_was_displaced() -> None:
     world.complete_io(first)
     world.fail_io(second, Reason.NO_SPACE)
     assert {first.source.copy, second.source.copy} == set(world.node.state.flush_queue)
+
+
+def request_space(is_stopping=True):
+    """Return a step of a node that has just asked for the space to flush C1."""
+    ctx = make_context(ssd=2)
+    add_copy(ctx, C1)
+    add_copy(ctx, C2, SSD)
+    ctx.state.flush_queue = [C1] if is_stopping else None
+    flushing.request_eviction(ctx, [C1])
+    assert (ctx.state.eviction_request.slots, ctx.heartbeat_due) == (2, True)
+    return ctx
+
+
+def grant_space(ctx, slots, last_order=5, groups=3, term=2):
+    grant = orders.SpaceGrant(ctx.state.eviction_request.id, slots, last_order)
+    handle(ctx, orders.HeartbeatSeen(0, term, 3, False, evicted=grant, evicted_groups=groups))
+
+
+def get_eviction_count(ctx):
+    return ctx.state.flush_evictions, flushing.is_eviction_count_complete(ctx.state)
+
+
+@pytest.mark.parametrize(
+    ("response", "is_answered", "count"),
+    [
+        ({"slots": 2}, True, (3, True)),
+        ({"slots": 2, "last_order": 6}, False, (0, False)),
+        ({"slots": 0, "last_order": 6, "groups": NOT_COUNTED}, True, (0, True)),
+        ({"slots": 2, "groups": NOT_COUNTED}, True, (0, False)),
+    ],
+    ids=["granted", "ahead of its orders", "denied", "not counted"],
+)
+def test_grant_ends_the_request_once_its_orders_have_arrived(response, is_answered, count):
+    ctx = request_space()
+    grant_space(ctx, **response)
+    assert (ctx.state.eviction_request == NO_SPACE_REQUEST) is is_answered
+    assert get_eviction_count(ctx) == count
+
+
+def test_count_adds_up_the_grants_and_is_incomplete_after_a_new_term():
+    ctx = request_space()
+    grant_space(ctx, 2)
+    flushing.request_eviction(ctx, [C1])
+    grant_space(ctx, 2, groups=1)
+    assert get_eviction_count(ctx) == (4, True)
+    handle(ctx, orders.HeartbeatSeen(0, 3, 3, False))
+    assert get_eviction_count(ctx) == (4, False)
+
+
+def test_count_is_incomplete_after_a_request_has_timed_out():
+    ctx = request_space()
+    ctx.now += flushing.EVICTION_WAIT_MS
+    flushing.request_eviction(ctx, [C1])
+    assert (ctx.state.eviction_request, get_eviction_count(ctx)) == (NO_SPACE_REQUEST, (0, False))
+
+
+@pytest.mark.parametrize("groups", [3, NOT_COUNTED])
+def test_evictions_for_write_behind_are_not_counted(groups):
+    ctx = request_space(is_stopping=False)
+    grant_space(ctx, 2, groups=groups)
+    assert get_eviction_count(ctx) == (0, True)
+
+
+def test_unregistered_node_does_not_wait_for_space():
+    ctx = make_context(ssd=2)
+    add_copy(ctx, C1)
+    add_copy(ctx, C2, SSD)
+    change_link(ctx, registered=False)
+    ctx.state.flush_queue = [C1]
+    tiering.rebalance_tiers(ctx)
+    assert (ctx.state.eviction_request, is_flush_complete(ctx.state)) == (NO_SPACE_REQUEST, True)

@@ -385,3 +385,11 @@ def test_waiting_writes_of_all_copies_share_one_limit():
         assert (handle(ctx, make_write(copy, "g")), ctx.no_op) == ([], False)
     assert_ignored(ctx, make_write(C1, "g"))
     assert_refused(ctx, make_write(C1, "g", token="other"), "Overloaded", "writes_max")
+
+
+def test_unreadable_file_that_is_lost_is_deleted_and_starts_an_inventory():
+    ctx = make_context()
+    handle(ctx, events.InstanceUnread(C1, SSD))
+    ctx.state.started = True
+    assert handle(ctx, events.InstanceUnread(C1, SSD, is_lost=True)) == [ReleaseInstance(1, FILE)]
+    assert starts_inventory(ctx)

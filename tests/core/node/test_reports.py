@@ -361,3 +361,9 @@ def test_largest_tier_with_surplus_files_has_no_overhead(slots, overfull):
     assert [(fill.short, fill.overhead) for fill in ctx.get_advertised_tier_usage()] == [
         (int(tier is overfull), 0) for tier in (DRAM, SSD)
     ]
+
+
+def test_fenced_node_sends_no_final_heartbeat():
+    ctx = make_context()
+    ctx.state.fenced = True
+    assert Node(ctx.config, "b1", ctx.state).end(NOW).send == ()

@@ -15,6 +15,7 @@ from pinfold.core.reports import Freed, ReadDemand, Register, Symptom, TierFill
 from tests.support.bare_directory import NO_ALARM, NOW, add_group, add_node
 from tests.support.directory_harness import N1, N2, N3, STORE, DirectoryHarness
 from tests.support.directory_members import DISK, HEARTBEAT, make_directory
+from tests.support.staged_directory import StagedDirectory
 
 SEEN = orders.HeartbeatSeen(4, 2, 3, inventory=False)
 
@@ -227,3 +228,18 @@ def test_only_node_gets_the_tenant_limits_and_all_of_their_shares():
         SEEN, limits=(limits,), shares=(("*", 10**6), ("t", 10**6))
     )
     assert ctx.state.pacer.throttled == {"t": 6}
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_request_for_space_is_answered_with_its_count_once_the_inventory_is_known(is_ready):
+    d = StagedDirectory(N1)
+    d.fill("abc", slots=2)
+    d.change_link(N1, ready=is_ready)
+    sender = N1, d.incarnation_of(N1), d.state.meta.term, 0
+    for _ in range(2):
+        seen = d.step(reports.Heartbeat(*sender, evict=reports.SpaceRequest(7, 3))).send[-1].message
+        if is_ready:
+            grant = orders.SpaceGrant(7, 4, d.state.membership.numbers[N1])
+            assert (seen.evicted, seen.evicted_groups, d.evicted()) == (grant, 2, "ab")
+        else:
+            assert (seen.evicted, d.evicted()) == (orders.NO_SPACE_GRANT, "")

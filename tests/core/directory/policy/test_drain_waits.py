@@ -216,7 +216,9 @@ def test_awaited_store_is_named_before_awaited_nodes():
     cell = CellWithStore(STORE_FAILS)
     cell.register(NodeName("a1"), ready=False)
     cell.drain()
-    assert cell.ask(timeout_ms=0).missing_nodes == (STORE, "a1")
+    awaited = cell.ask(timeout_ms=0)
+    assert (awaited.missing_nodes, awaited.awaits_store) == ((STORE, "a1"), True)
+    assert cell.send_request(commands.Status(CLIENT, "s")).nodes[1].awaits_store
 
 
 def test_wait_for_a_store_ends_after_the_limit():

@@ -201,6 +201,16 @@ def test_drain_that_needs_a_target_starts_unless_it_would_lose_groups(case: str)
     assert isinstance(world.execute(commands.Drain(N1, needs_target=True)), DrainAccepted)
 
 
+def test_one_live_group_among_evicted_ones_needs_a_target() -> None:
+    world = DirectoryHarness(N1)
+    for name in "AB":
+        world.put(name)
+    world.execute(Evict(group_id_of("A")))
+    world.expect_refusal(commands.Drain(N1, needs_target=True), "LastReadable")
+    cancelled = world.execute(commands.Drain(N1, on=False, needs_target=True))
+    assert isinstance(cancelled, DrainAccepted)
+
+
 @pytest.mark.parametrize("more", [{"stores": ()}, {"stores": (), "ready": False}])
 def test_last_node_needs_its_own_store_and_may_have_unreported_groups(more) -> None:
     world = DirectoryHarness(N2, stores=5)

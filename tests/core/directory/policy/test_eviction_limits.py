@@ -1,4 +1,4 @@
-"""Eviction for TTLs, quotas and the record limit."""
+"""Eviction for TTLs, quotas, the record limit and the default size of a store."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import pytest
 
 from pinfold.core import commands
 from pinfold.core.directory.policy import eviction
+from pinfold.core.directory.state import SELF_KEY, Restored, StoreSpec
 from pinfold.core.ids import Reason
 from tests.support.directory_eviction import TEN, list_evicted_group_names, make_full
-from tests.support.directory_harness import N1, N2, DirectoryHarness, make_spec
+from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, make_spec
 from tests.support.staged_directory import StagedDirectory
 
 
@@ -145,3 +146,36 @@ def test_quota_evicts_the_tenants_coldest_groups_on_any_node() -> None:
         d.add(name, node)
     assert eviction.evict_for_quota(d.context(quotas=(("*", 3),)), "t", 2)
     assert (d.evicted(), d.get_group("a").reason) == ("ab", Reason.EVICTED)
+
+
+@pytest.mark.parametrize(
+    ("may_shrink", "is_scanned", "evicted"),
+    [(False, False, ""), (False, True, "a"), (True, False, "a")],
+)
+def test_restore_evicts_from_a_store_of_default_size_only_after_its_scan(
+    may_shrink, is_scanned, evicted
+):
+    d = StagedDirectory(N1, stores=2, high=500, low=500)
+    for name in "ab":
+        d.add(name)
+        d.move_and_commit(name, STORE)
+    d.state.restored = dict.fromkeys([SELF_KEY, *[STORE] * is_scanned], Restored(1))
+    stores = StoreSpec(STORE, 2, may_shrink=may_shrink), StoreSpec("other", 2, may_shrink=False)
+    eviction.run_eviction(d.context(stores=stores))
+    assert d.evicted() == evicted
+
+
+@pytest.mark.parametrize("place", ["store", "absent node"])
+def test_quota_evicts_a_chain_that_no_node_serves_from_its_end(place):
+    d = StagedDirectory(N1, stores=9, spill=False)
+    d.fill("ab", chain=True)
+    for name in "ab":
+        if place == "store":
+            source = d.state.copies[d.ids[name]][0].id
+            d.move_and_commit(name, STORE)
+            d.advance(1_000)
+            d.report_freed(source)
+        else:
+            d.change_copy(name, 0, absent=True)
+    eviction.evict_for_quota(d.context(quotas=(("t", 2),), high=500), "t", 0)
+    assert d.evicted() == "b"

@@ -14,7 +14,7 @@ from pinfold.core.directory.policy import tenants
 from pinfold.core.directory.records import capacity, quotas
 from pinfold.core.directory.state import NodeLink
 from pinfold.core.ids import GroupId
-from pinfold.core.limits import TenantLimits
+from pinfold.core.limits import THROTTLED, TenantLimits
 from pinfold.core.reports import ReadDemand
 from tests.support.bare_directory import NO_ALARM, NOW, add_node, make_context
 from tests.support.directory_harness import BLOCK, N1, N2, N3
@@ -272,3 +272,9 @@ def test_copy_over_quota_is_refused(slots: int, refusal: Any, pressure: int) -> 
     assert summarize(capacity.check_quota(ctx, sized_spec("a", slots))) == refusal
     assert ctx.state.evictor.quota_pressure == {"t": pressure}
     assert ctx.state.alarm_at == (NOW if slots in (4, 8) else NO_ALARM)
+
+
+@pytest.mark.parametrize(("for_put", "reason"), [(False, "RateLimited"), (True, "NoSpace")])
+def test_throttled_replica_of_a_put_is_refused_like_the_put(for_put: bool, reason: str) -> None:
+    refusal = tenants.admit_transfer(make_paced(500), sized_spec("a"), for_put=for_put)
+    assert summarize(refusal) == (reason, THROTTLED, 500)

@@ -141,6 +141,14 @@ def test_replica_goes_to_a_node_that_has_or_can_fetch_it() -> None:
     assert choose() == N3
 
 
+def test_replica_goes_to_a_node_that_its_client_can_reach() -> None:
+    d = StagedDirectory(N1, N2, N3)
+    d.add("a")
+    ctx = d.context()
+    ctx.cut_off = (N2,)
+    assert replicas.choose_replica_node(ctx, d.get_group("a")) == N3
+
+
 @pytest.mark.parametrize(
     ("cause", "grace_ms", "alarm_ms"),
     [(Cause.CALLER, 500, 500), (Cause.PRESSURE, 1, 1), (Cause.DRAIN, 500, 0)],

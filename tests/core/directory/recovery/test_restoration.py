@@ -129,6 +129,8 @@ def test_purge_in_its_first_pass_reaches_as_far_as_its_metadata():
     assert inherit(own=(10, 5), replaced=(30, 0)) == 0
     assert inherit(own=(30, 0), replaced=(10, 5)) == 0
     assert inherit(own=(30, 20), replaced=(10, 0)) == 20
+    assert inherit(own=(30, 10), replaced=(25, 20)) == 20
+    assert inherit(own=(25, 20), replaced=(30, 10)) == 20
 
 
 def test_restore_keeps_the_latest_purges_within_their_limit():
