@@ -9,6 +9,7 @@ import pytest
 if not all(map(find_spec, ("torch", "transformers", "peft"))):
     pytest.skip("needs torch, transformers and peft: make transformers", allow_module_level=True)
 
+import torch
 
 import pinfold
 from pinfold.backends.tiers import dram
@@ -246,3 +247,13 @@ def test_random_conversations_equal_the_uncached_model(name, seed):
             chats.append(rows[0] if action == "batch" else answer.tokens)
             hits += answer.hit > 0
     assert hits >= 5
+
+
+@pytest.mark.parametrize(
+    ("sizes", "lengths"),
+    [([10, 40, 10, 10, 10], [2, 2, 1]), ([500, 1], [1, 1]), ([1] * 33, [32, 1]), ([], [])],
+)
+def test_batch_has_at_most_its_bytes_and_one_run(sizes, lengths):
+    chunks = [[torch.zeros(size, dtype=torch.uint8)] for size in sizes]
+    batches = transfers._split_into_batches(chunks, bytes_max=100)
+    assert [len(chunks[batch]) for batch in batches] == lengths

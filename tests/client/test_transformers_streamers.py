@@ -29,7 +29,8 @@ from tests.support.architectures import (
     make_inputs,
     press_ctrl_c,
 )
-from tests.support.waiting import WAIT_S, assert_is_prompt
+from tests.support.launcher import slow_clock
+from tests.support.waiting import WAIT_S, assert_is_prompt, spend_time
 
 PROMPT = draw_tokens(126, seed=0)
 REPLY_TOKENS = 4
@@ -148,6 +149,34 @@ def test_end_waits_at_most_two_seconds_and_less_than_the_timeout(monkeypatch, ti
     (wait_s,) = waits
     assert wait_s <= 2
     assert timeout_s in (None, "never") or wait_s <= timeout_s / 2
+
+
+def test_delay_of_the_end_counts_from_the_last_token(monkeypatch):
+    waits = []
+    with streamers.delay_end_of_stream(Recorder()) as arguments:
+        delayed = arguments["streamer"]
+        monkeypatch.setattr(delayed._released, "wait", waits.append)
+        slow_clock.skip(600)
+        delayed.put([5])
+        delayed.end()
+    (wait_s,) = waits
+    assert wait_s > -300
+
+
+def test_call_waits_for_an_end_that_another_thread_has_begun():
+    class SlowlyFailing(Recorder):
+        def end(self):
+            super().end()
+            spend_time(0.01)
+            raise BrokenPipeError
+
+    def end_during_the_store(streamer):
+        with streamers.delay_end_of_stream(streamer) as arguments:
+            arguments["streamer"].end()
+            assert streamer.ended.wait(WAIT_S)
+
+    with pytest.raises(BrokenPipeError):
+        end_during_the_store(SlowlyFailing(timeout=0))
 
 
 @pytest.mark.parametrize("is_late", [False, True])
