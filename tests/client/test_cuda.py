@@ -387,3 +387,13 @@ def test_long_chain_pins_only_a_window(gpu, monkeypatch):
         starts = {torch.frombuffer(view, dtype=torch.uint8).data_ptr() for view in views}
         assert starts.isdisjoint(memory.data_ptr() for memory in pinned)
     assert [memory.nbytes for memory in pinned] == [KV[0].nbytes] * 3
+
+
+def test_staging_of_device_tensors_takes_no_pageable_memory(gpu):
+    pageable = bytearray(16)
+    for tensor, is_pageable in (KV, True), (make_zero_tensor_on_gpu(), False):
+        streams = tensors.Streams([tensor])
+        (staging,) = tensors.make_staging_buffers(streams, [16], lambda _: memoryview(pageable))
+        pageable[0] = 0
+        staging[0] = 1
+        assert pageable[0] == is_pageable

@@ -3,7 +3,13 @@
 import pytest
 
 from pinfold import Layout
-from pinfold.client.buffers import REUSED_STAGING_BYTES, ReadTarget, to_host_buffers
+from pinfold.client.buffers import (
+    REUSED_STAGING_BYTES,
+    SMALL_BYTES_MAX,
+    ReadTarget,
+    is_small_host_buffer,
+    to_host_buffers,
+)
 from pinfold.transport.buffers import BufferPool, buffer_address
 
 
@@ -63,3 +69,16 @@ def test_staging_memory_is_reused_only_after_its_last_view(kind, rows):
     staging[:] = kept
     target.flush_staging([staging])
     assert (second_values == first_values).all()
+
+
+def test_large_strided_view_is_copied():
+    view = memoryview(b"kv" * REUSED_STAGING_BYTES.start)[::2]
+    [buffer] = to_host_buffers([view], Layout())
+    assert bytes(buffer) == b"k" * len(view)
+
+
+def test_only_a_small_contiguous_host_tensor_is_small():
+    torch = pytest.importorskip("torch")
+    small = torch.zeros(SMALL_BYTES_MAX, dtype=torch.uint8)
+    tensors = small, small.repeat(2), small[::2], small.to("meta")
+    assert list(map(is_small_host_buffer, tensors)) == [True, False, False, False]

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from functools import partial
+from queue import SimpleQueue
 
 import pytest
 
@@ -116,6 +117,24 @@ def test_timeout_of_close_also_limits_the_flush_behind_it(tmp_path, capfd, monke
     cache.close(timeout_ms=0)
     wait_until(lambda: "not flushed" in capfd.readouterr().err, wait_s=10)
     resumed.set()
+
+
+def test_close_that_is_refused_or_in_a_forked_child_leaves_the_cache_open(tmp_path, monkeypatch):
+    with open_cache(tmp_path) as cache:
+        with pytest.raises(ValueError, match="timeout_ms must be"):
+            cache.close(timeout_ms=2**63)
+        with monkeypatch.context() as patch:
+            patch.setattr(cache._loop, "is_in_forked_child", lambda: True)
+            cache.close()
+        assert cache.put_cache(KEYS[0], [SECRET]).created
+
+
+def test_close_ends_the_threads_that_fill_buffers(tmp_path):
+    workers = SimpleQueue()
+    with open_cache(tmp_path) as cache:
+        cache._copy_workers.submit(lambda: workers.put(threading.current_thread()))
+        worker = workers.get()
+    wait_until(lambda: not worker.is_alive(), "the worker has ended")
 
 
 def test_close_finishes_a_purge_that_a_pin_had_blocked(tmp_path):

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -12,9 +13,11 @@ import pytest
 
 import pinfold
 from pinfold.backends.base import StoreBusy
+from pinfold.backends.tiers.ssd import SsdTier
+from pinfold.embed.sharing import SharedLoop
 from tests.client.test_local_cache import make_key
 from tests.support.measuring import list_mappings
-from tests.support.waiting import wait_until
+from tests.support.waiting import assert_is_prompt, wait_until
 
 CHILD = """
 import os, sys, pinfold
@@ -100,6 +103,46 @@ def test_threads_that_open_and_close_all_reach_the_folder(tmp_path, caplog):
     with open_cache(tmp_path, busy_ok=False) as cache:
         assert list_hits(cache, names) == names
     assert "in memory" not in caplog.text
+
+
+def test_new_user_waits_for_a_cache_that_still_flushes(tmp_path, monkeypatch):
+    resumed = threading.Event()
+
+    class LateDisk(SsdTier):
+        def write(self, *arguments):
+            resumed.wait(60)
+            super().write(*arguments)
+
+    monkeypatch.setattr("pinfold.embed.closing.GRACE_MS", 0)
+    first = open_cache(tmp_path, open_disk=lambda path: LateDisk(path, claimed=False))
+    put(first, "a")
+    first.close(timeout_ms=0)
+    monkeypatch.setattr(first._loop, "join_io_thread", lambda _: resumed.set())
+    with open_cache(tmp_path) as second:
+        assert list_hits(second, "a") == ["a"]
+
+
+def test_cache_that_has_stopped_by_itself_is_replaced(tmp_path):
+    with open_cache(tmp_path) as first:
+        put(first, "a")
+        first._loop.close(end_session=True, timeout_ms=60_000)
+        with open_cache(tmp_path) as second:
+            assert list_hits(second, "a") == ["a"]
+
+
+def test_other_sizes_get_the_folder_if_its_last_user_leaves_meanwhile(tmp_path, monkeypatch):
+    first = open_cache(tmp_path)
+    put(first, "a")
+    shared = first._shared  # as long as the first user's thread runs `close`, it refers to this
+
+    def add_user_and_close_first(user):
+        is_added = SharedLoop.try_add_user(shared, user)
+        first.close()
+        return is_added
+
+    monkeypatch.setattr(shared, "try_add_user", add_user_and_close_first)
+    with assert_is_prompt(), open_cache(tmp_path, "2MiB") as second:
+        assert list_hits(second, "a") == ["a"]
 
 
 def test_second_user_allocates_no_device_memory(tmp_path, monkeypatch):

@@ -3,7 +3,10 @@
 import asyncio
 import random
 import threading
+import weakref
+from array import array
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +14,7 @@ from pinfold import Key, Layout, LocalCache
 from pinfold.client import writer as writer_module
 from pinfold.client.writer import RequestLimits, choose_request_limits
 from pinfold.core.client.calls import WriteBlocks
+from pinfold.loops.client.loop import ClientLoop
 from tests.support.embed_hosts import AsyncHost
 
 
@@ -66,6 +70,57 @@ def test_limits_are_those_of_a_put():
         limits = choose_request_limits(cache._loop, writer._begun)
         state.streamed = ()
     assert limits == (8 << 20, 256)
+
+
+def test_limits_are_those_of_a_stream_in_any_cell():
+    with LocalCache("1MiB") as cache, cache.begin(make_key(1), 1) as writer:
+        cells = [SimpleNamespace(streamed=nodes) for nodes in ((), (writer._begun.address,))]
+        runner = SimpleNamespace(
+            config=cache.config, collect_from_client_states=lambda read: sum(map(read, cells), ())
+        )
+        assert choose_request_limits(runner, writer._begun).size_bytes == 8 << 20
+
+
+@pytest.fixture
+def timeouts_ms(monkeypatch):
+    """Record the timeout of each call that a writer submits."""
+    timeouts_ms = []
+    submit = ClientLoop.submit
+
+    def record(loop, op, timeout_ms=0, **options):
+        timeouts_ms.append(timeout_ms)
+        return submit(loop, op, timeout_ms, **options)
+
+    monkeypatch.setattr(ClientLoop, "submit", record)
+    return timeouts_ms
+
+
+def test_abort_waits_for_the_directory_within_the_timeout_and_5_s(connection_type, timeouts_ms):
+    with connection_type.open_local_cache("1MiB", timeout_ms=60_000) as cache:
+        for timeout_ms, limit_ms in (4_000, 4_000), (9_000, 5_000), (0, 5_000):
+            cache.begin(make_key(1), 1, timeout_ms=timeout_ms).abort()
+            assert timeouts_ms[-1] == limit_ms
+
+
+@pytest.mark.parametrize("ending", ["seal", "abort"])
+def test_abort_of_an_ended_write_sends_nothing(connection_type, timeouts_ms, ending):
+    with connection_type.open_local_cache("1MiB") as cache:
+        writer = cache.begin(make_key(1), 1)
+        writer.write(0, b"k")
+        getattr(writer, ending)()
+        timeouts_ms.clear()
+        writer.abort()
+        assert timeouts_ms == []
+
+
+def test_aborted_writer_keeps_no_gathered_block():
+    with LocalCache("1MiB") as cache:
+        with cache.begin(make_key(2), 1) as writer:
+            writer.write(0, memoryview(block := array("B", b"k")))
+            reference = weakref.ref(block)
+            del block
+            assert reference() is not None
+        assert reference() is None
 
 
 def test_threads_may_write_and_rewrite_blocks_in_any_order():

@@ -12,7 +12,8 @@ import pytest
 from pinfold.backends.metadata.records import add_checksum
 from pinfold.core import commands, reports, requests
 from pinfold.core.client.calls import Ask, Do, GetGroup
-from pinfold.core.ids import NO_COPY, group_id
+from pinfold.core.evolve import evolve
+from pinfold.core.ids import NO_COPY, Peer, group_id
 from pinfold.embed import (
     CallFailed,
     ClientEndpoint,
@@ -253,3 +254,36 @@ def test_endpoints_need_neither_linux_nor_an_extra() -> None:
     command = [sys.executable, "-c", WITHOUT_LINUX]
     run = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (run.stderr, run.stdout) == ("", "2000000\n")
+
+
+@pytest.mark.parametrize("boot_id", ["", "b1"])
+def test_only_a_boot_id_makes_the_messages_of_a_lifetime_repeat(boot_id: str) -> None:
+    def start_node() -> Any:
+        return NodeEndpoint("w1", bytearray(4_096), clock_ms=int, boot_id=boot_id).step()
+
+    def start_client() -> Any:
+        return ClientEndpoint(boot_id=boot_id).address
+
+    assert (start_node() == start_node()) == bool(boot_id)
+    assert (start_client() == start_client()) == bool(boot_id)
+
+
+def test_directorys_first_records_depend_only_on_its_wall_clock() -> None:
+    def start_at(time_s: int) -> DictStore:
+        store = DictStore()
+        DirectoryEndpoint(store, clock_ms=int, wall_clock_ns=lambda: time_s * 10**9).step()
+        return store
+
+    assert start_at(1_800_000_000) == start_at(1_800_000_000) != start_at(1_900_000_000)
+
+
+def test_directory_refuses_a_client_that_would_misread_a_run() -> None:
+    class OldClientsHost(SteppedHost):
+        def deliver(self, address: str, data: bytes) -> None:
+            source, message = decode(data, address)
+            if isinstance(message, commands.Locate):
+                data = encode(evolve(message, by_run=False), source, address)
+            super().deliver(address, data)
+
+    with pytest.raises(CallFailed, match="upgrade"):
+        OldClientsHost().call(Ask(commands.Locate(Peer(""), "", (GROUP,))))

@@ -1,6 +1,8 @@
 """An endpoint reuses the memory of dropped messages, and a load fills its buffers as they come."""
 
 import random
+import weakref
+from array import array
 
 import pytest
 
@@ -56,6 +58,11 @@ def test_memory_is_reused_and_bounded(monkeypatch):
         held.append(memory.join(BLOCKS))
         held.clear()
     assert 2.5 * MIB < traced.kept_bytes < 4.5 * MIB
+    memory.free()
+    with trace_memory() as traced:
+        for size in MIB, MIB // 4:
+            memory.join([b"head", memoryview(BLOCKS[0])[:size]])
+    assert traced.kept_bytes > MIB, "a short message leaves a long one's memory alone"
 
 
 @pytest.mark.own_process
@@ -130,3 +137,33 @@ def test_buffer_is_filled_on_arrival_beside_a_chunk_without_one():
         cache.store_chain(chain, [[b"k"], [b"v"]], run=2)
         first, second = cache.run(load).value
     assert (first.data[0].obj is buffer, buffer, second.data[0]) == (True, b"k", b"v")
+    assert type(second.data[0]) is bytes, "a view would keep the whole message"
+
+
+def test_repeated_response_leaves_the_buffer_of_an_ended_read_alone():
+    responses = []
+
+    class RecordingHost(SteppedHost):
+        def deliver(self, address, data):
+            if isinstance(decode(data, address)[1], Blocks):
+                responses.append(data)
+            super().deliver(address, data)
+
+    host = RecordingHost()
+    host.put(key := make_key("a"), [b"kv"])
+    host.call(make_get_into_request(key, buffer := bytearray(2), "").op)
+    buffer[:] = b"no"
+    host.client.receive(responses[0])
+    host.advance(10)
+    assert buffer == b"no"
+
+
+def test_ended_read_keeps_no_buffer():
+    host = SteppedHost()
+    host.put(key := make_key("a"), [b"kv"])
+    host.call(make_get_into_request(key, buffer := array("B", b"no"), "").op)
+    assert bytes(buffer) == b"kv"
+    reference = weakref.ref(buffer)
+    del buffer
+    host.advance(10)
+    assert reference() is None
