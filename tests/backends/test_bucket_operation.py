@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -215,6 +216,58 @@ def test_listing_omits_deleted_objects_that_a_versioned_bucket_still_names(memor
     assert [deleted.copy in scan(store).objects for _ in range(2)] == [False, False]
 
 
+def test_object_that_is_published_after_its_name_has_gone_is_listed(memory, monkeypatch):
+    store = BucketStore("s3://bucket")
+    store._objects.is_versioned = True
+    Suite.put(store, sample := make_sample(1))
+    names = list(store._objects.walk())
+    store.release(sample.instance)
+    with monkeypatch.context() as patch:
+        patch.setattr(store._objects, "walk", lambda *_: (name for name in names))
+        assert scan(store).objects == ()
+    assert scan(store).objects == ()
+    Suite.put(store, sample)
+    assert scan(store).objects == (sample.copy,)
+
+
+class VersionedBucket:
+    """A bucket in which the responses of one method name a version."""
+
+    def __init__(self, memory, method):
+        self._memory = memory
+        self._method = method
+
+    def __getattr__(self, name):
+        def name_version(*arguments, **options):
+            response = getattr(self._memory, name)(*arguments, **options)
+            if name == "get":
+                return SimpleNamespace(meta={"version": "null"}, bytes=response.bytes)
+            return response | {"version": "null"}
+
+        return name_version if name == self._method else getattr(self._memory, name)
+
+
+@pytest.mark.parametrize("method", ["put", "head", "get", ""])
+def test_any_response_that_names_a_version_makes_a_leftover(memory, method):
+    memory.put("mark", b"c1 cold")
+    store = BucketStore("s3://bucket")
+    store._objects._s3 = VersionedBucket(memory, method)
+    assert store.check(WAIT_S, write=True) == "c1 cold"
+    found = [(each.is_confirmed, "versioned" in each.detail) for each in scan(store).leftovers]
+    assert found == ([(True, True)] if method else [])
+
+
+def test_only_the_last_page_of_a_listing_sweeps(memory, monkeypatch):
+    monkeypatch.setattr(shared, "NAMES_PER_PAGE", 2)
+    store = BucketStore("s3://bucket")
+    store._objects.is_versioned = True
+    for number in range(3):
+        Suite.put(store, make_sample(number))
+    tiers = TierSet({}, {"cold": store})
+    pages = [tiers.run(ListStore(1, "cold", page=number)) for number in (1, 2)]
+    assert [len(page.leftovers) for page in pages] == [0, 1]
+
+
 @contextmanager
 def serve(handler):
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
@@ -381,6 +434,24 @@ def test_sweep_uses_the_environment_and_not_the_home_folder(monkeypatch, tmp_pat
         assert BucketStore("s3://bucket/kv").sweep("cold").leftovers == ()
     ((_, _, authorization),) = requests
     assert re.search(r"Credential=dummy/\d+/eu-north-1/s3/", authorization)
+
+
+def test_sweep_may_be_unsigned_and_go_through_a_proxy():
+    """The service is its own proxy. A request to a proxy has the whole URL as its path."""
+    with serve_uploads([UPLOAD], {}) as requests, pytest.MonkeyPatch.context() as patch:
+        url = os.environ["AWS_ENDPOINT_URL"]
+        patch.setenv("AWS_PROXY_URL", url)
+        patch.setenv("AWS_SKIP_SIGNATURE", "true")
+        assert len(uploads.BucketUploads("s3://bucket/kv").list_incomplete()) == 1
+    ((_, path, authorization),) = requests
+    assert (path.partition("?")[0], authorization) == (f"{url}/bucket", None)
+
+
+def test_path_style_keeps_a_host_that_starts_like_the_bucket():
+    with serve_uploads(["c0.5.0.blocks"], {}):
+        client = uploads.BucketUploads("s3://127")._client
+        assert client.meta.endpoint_url == os.environ["AWS_ENDPOINT_URL"]
+        assert client.meta.region_name == "us-east-1"
 
 
 def test_sweep_aborts_an_upload_only_after_its_release(monkeypatch):

@@ -14,6 +14,7 @@ from pinfold.backends.tiers.executor import InlineExecutor, ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.ssd import SsdTier
+from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.commands import Spec
 from pinfold.core.driver import Driver
 from pinfold.core.effects import (
@@ -423,6 +424,18 @@ def test_large_clone_is_split_into_bounded_writes(
         run_operation(executor, make_copy_to_ssd_operation(1, sample)), InstanceCloned
     )
     assert target.writes == [(0, 1), (2, 3), (4, 5), (6,), (7,)]
+
+
+@pytest.mark.parametrize(("tier", "pieces"), [(Tier.SSD, 2), (Tier.HBM, 0)])
+def test_only_a_clone_to_the_disk_shows_progress_with_each_piece(
+    monkeypatch: pytest.MonkeyPatch, tier: Tier, pieces: int
+) -> None:
+    monkeypatch.setattr("pinfold.backends.tiers.tierset.CLONE_BYTES_MAX", 100)
+    put(source := MemoryTier(), sample := make_sample_copy_in_dram(1))
+    tiers = TierSet({Tier.DRAM: source, tier: MemoryTier()}, {})
+    target = make_tier_instance_of_copy(sample.copy, tier)
+    cloned = tiers.run(CloneInstance(1, sample.instance, target, sample.spec, sample.manifest))
+    assert (type(cloned), tiers.written_pieces) == (InstanceCloned, pieces)
 
 
 class _WriteRecordingTier(MemoryTier):

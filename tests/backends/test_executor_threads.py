@@ -282,3 +282,29 @@ def test_hung_disk_does_not_keep_memory_from_being_used(blockable_tier, make_exe
     executor.submit(StoreBlocks(3, new.instance, new.spec, new.blocks, new.checksums, new.data))
     assert executor.poll() == [InstanceReleased(2, old.copy), BlocksStored(3, new.copy)]
     blockable_tier.open.set()
+
+
+def test_abandoned_job_fails_and_the_next_one_on_its_copy_runs(blockable_tier, make_executor):
+    executor = make_executor({Tier.SSD: blockable_tier}, workers=1)
+    executor.abandoned_jobs = {2}
+    executor.submit(make_ssd_write(1, 1))
+    executor.submit(abandoned := make_ssd_write(2, 2))
+    executor.submit(ReleaseInstance(3, abandoned.instance))
+    blockable_tier.open.set()
+    done = {each.job: each for each in wait_for_completions(executor, 3)}
+    assert done[2].reason is Reason.CANCELLED
+    assert (blockable_tier.order, executor.pending) == (["write 1", "release 2"], 0)
+
+
+def test_job_fails_if_no_worker_can_start(make_executor, monkeypatch):
+    class Refused(threading.Thread):
+        def start(self):
+            raise RuntimeError("can't start new thread")
+
+    executor = make_executor({Tier.SSD: MemoryTier()})
+    with monkeypatch.context() as patch:
+        patch.setattr("pinfold.backends.tiers.executor.Thread", Refused)
+        executor.submit(make_ssd_write(1, 1))
+    assert ([type(each) for each in executor.poll()], executor.pending) == ([WorkFailed], 0)
+    executor.submit(make_ssd_write(1, 2))
+    assert wait_for_completions(executor, 1) == [BlocksStored(2, CopyId(0, 1, 0))]

@@ -246,3 +246,12 @@ def test_commits_below_the_next_floor_outlast_failed_writes(harness: CeilingHarn
         harness.run_background_writes()
     assert harness.persisted_revision_ceiling == HEADROOM
     assert harness.commit(5 * HEADROOM) is Outcome.NOT_DONE
+
+
+def test_ceiling_is_written_while_the_interpreter_exits() -> None:
+    inner = MemoryStore(RECORD_TYPES, store_id="s")
+    store = CeilingStore(inner, on_error=pytest.fail, headroom=HEADROOM)
+    store.fence(1)
+    store._executor.shutdown()  # as the exit does
+    assert store.commit([(META, META, Meta("s", 0, 1, 1, 0, 7))]) is Outcome.DONE
+    assert inner.load()[META][META].revision == HEADROOM

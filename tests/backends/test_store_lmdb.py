@@ -23,6 +23,7 @@ from pinfold.backends.base import (
     StoreError,
     StoreForeign,
     StoreFull,
+    StoreIdentity,
     StoreMissing,
     StoreVersion,
 )
@@ -214,6 +215,14 @@ def test_store_of_other_owner_is_refused(store_folder: Path) -> None:
     with LmdbStore(store_folder, KIT_SCHEMA, shard=1) as store:
         assert store.identity.shard == 2
     LmdbStore(store_folder, KIT_SCHEMA, owner="directory/0", shard=2).close()
+
+
+@pytest.mark.parametrize(
+    ("owner", "shard", "is_owner"),
+    [("a/0", None, True), ("a/0", 0, True), ("a/3", 3, True), ("a/3", 0, False), ("b/0", 0, False)],
+)
+def test_owner_is_compared_without_its_shard(owner: str, shard: int | None, is_owner: bool) -> None:
+    assert StoreIdentity("s", shard=0, owner="a/0").is_owned_by(owner, shard) == is_owner
 
 
 def test_regular_file_is_refused_as_store_folder(tmp_path: Path) -> None:
