@@ -13,7 +13,7 @@ from pinfold.core.effects import GROUPS, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, REMOTE, REPLICA, WRITING, Reason, Tier
 from pinfold.core.node import Node
-from pinfold.verify.checker.quiescence import node_needs_repair
+from pinfold.verify.checker.quiescence import find_needed_store_repair, node_needs_repair
 from pinfold.verify.promises import (
     admission,
     changes,
@@ -431,6 +431,18 @@ def test_world_is_not_at_rest_while_work_awaits_an_inventory(edits, needs_repair
         registered=True,
     )
     assert node_needs_repair(state, SimpleNamespace(machine=machine)) == needs_repair
+
+
+@pytest.mark.parametrize(("is_current", "work"), [(True, "scan"), (False, "")])
+def test_only_a_stewards_recorded_incarnation_has_work_in_a_store(is_current, work):
+    state = StagedDirectory(N1, stores=10).state
+    machine = Node(make_config(), "b1")
+    if is_current:
+        machine.state.link = evolve(machine.state.link, incarnation=state.nodes[N1].incarnation)
+    participants = SimpleNamespace(stores=[STORE], node_index={N1: 0})
+    nodes = [SimpleNamespace(machine=machine)]
+    unrecorded = {(STORE, 7, 0, 0): b""}
+    assert find_needed_store_repair(participants, state, nodes, unrecorded) == work
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,10 @@ def test_trace_shows_a_batch_until_its_commit():
 )
 def test_search_ends_at_a_position_that_shows_the_violation(world, bug):
     found = search(world, bug)[-1]
-    violation = describe(world, found["steps"], bug)["violation"]
+    shown = describe(world, found["steps"], bug)
+    violation = shown["violation"]
+    texts = [violation.get("what", ""), violation.get("last", ""), *violation.get("cycle", ())]
+    assert terms.explain_names(texts).items() <= shown["names"].items()
     assert violation["outcome"] == found["outcome"]
     assert violation["invariant"] == found["invariant"]
     assert len(violation["stuck"]) == (found["outcome"] != "SAFETY")

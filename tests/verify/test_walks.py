@@ -2,13 +2,19 @@
 
 import pytest
 
+from pinfold.core.commands import Drain
 from pinfold.core.directory.handlers import sessions
 from pinfold.core.directory.policy import drain_waits
 from pinfold.core.directory.recovery import rollback
+from pinfold.core.events import Tick
 from pinfold.core.node import io, registration
 from pinfold.verify.simulator import directory_walk, episodes, simulate
+from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.directory_walk import DirectoryWalk
 from pinfold.verify.simulator.node_walk import NodeWalk
+from pinfold.verify.simulator.walker import Walker
+from tests.support.directory_harness import N1, N2, N3, STORE, group_id_of
+from tests.support.staged_directory import StagedDirectory
 from tests.support.state_parts import read_all_fields
 
 
@@ -83,3 +89,32 @@ def test_model_sees_an_eviction_beside_a_failing_store(monkeypatch):
                 break
     assert "DRAIN-1: a drain evicts beside a store that may recover" in outcome.what
     assert run_swarm(seed).verdict == "fine"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_episode_drains_the_emptiest_node_beside_full_ones(monkeypatch, is_cancelled):
+    staged = StagedDirectory(N1, N2, N3, stores=100)
+    for name, node in (("a", N1), ("b", N2), ("c", N2)):
+        staged.put(name, node)
+    uses = staged.state.usage.access[group_id_of("b")].uses
+    monkeypatch.setattr(Rng, "flip_coin", lambda _: is_cancelled)
+    walk = Walker(staged.directory, None, Rng(0))
+    episodes.drain_beside_failing_store(walk)
+    state = walk.state
+    links = state.membership.links
+    drains = [each.body for each in walk.taken if hasattr(each, "body")]
+    assert drains == [Drain(N1)] + [Drain(N1, on=False)] * is_cancelled
+    assert Tick() in walk.taken
+    assert [symptom.subject for symptom in links[N1].symptoms] == [STORE]
+    assert [links[name].tiers[0].quarantined for name in (N2, N3)] == [97, 100]
+    assert state.usage.access[group_id_of("b")].uses > uses
+
+
+@pytest.mark.parametrize(("stores", "names"), [(0, ["a"]), (100, [])])
+def test_episode_of_a_drain_needs_a_store_and_a_group(stores, names):
+    staged = StagedDirectory(stores=stores)
+    for name in names:
+        staged.put(name)
+    walk = Walker(staged.directory, None, Rng(0))
+    episodes.drain_beside_failing_store(walk)
+    assert walk.taken == []
