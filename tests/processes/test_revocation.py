@@ -16,7 +16,6 @@ from pinfold.processes.probe import find_free_port
 from pinfold.settings import key_history
 from pinfold.settings.cells import parse_cell_endpoints
 from pinfold.settings.keys import make_key, read_key, write_atomically
-from tests.support.etcd_server import EtcdServer
 from tests.support.processes import FAST, make_cli_runner, suspend
 from tests.support.site import Site, stop
 from tests.support.waiting import wait_until
@@ -306,14 +305,6 @@ def test_node_with_an_older_allowlist_keeps_a_revocation_open(make_hosts, cli, f
     cli(OPERATOR, "keys", "remove", "node:*")  # which cuts the node off
 
     wait_until(lambda: "node n1 has not received the allowlist" in fail(OPERATOR, *REMOVE))
-
-
-@pytest.fixture
-def etcd(tmp_path_factory):
-    if not shutil.which("etcd"):
-        pytest.skip("needs etcd: apt install etcd-server")
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-        yield server
 
 
 def test_revoked_key_outlasts_older_files_and_a_failover(make_hosts, cli, fail, etcd):

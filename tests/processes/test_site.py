@@ -13,17 +13,11 @@ from pinfold.backends.metadata.cell_name import claim_etcd_store
 from pinfold.backends.metadata.election import Election
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.processes.probe import find_free_port
-from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.etcd_server import NEEDS_ETCD
 from tests.support.processes import PINFOLD, make_cli_runner, retry_until_served
 from tests.support.waiting import wait_until
 
 pytestmark = NEEDS_ETCD
-
-
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory):
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-        yield server
 
 
 def test_etcd_store_refuses_another_cell(etcd):
@@ -45,7 +39,8 @@ def test_unnamed_store_is_claimed_only_by_its_own_cell(etcd):
 
 def test_key_commands_change_every_cell_in_etcd(etcd, tmp_path, capfd):
     cli = make_cli_runner(capfd)
-    cli("site", str(tmp_path), "--endpoints", "a=:1,b=:2", "--etcd", etcd.urls[0])
+    endpoints = f"a=127.0.0.1:{find_free_port()},b=127.0.0.1:{find_free_port()}"
+    cli("site", str(tmp_path), "--endpoints", endpoints, "--etcd", etcd.urls[0])
 
     def list_roles():
         lists = [SharedAllowlist(etcd.client(f"/pinfold/{cell}/0")).read() for cell in "ab"]

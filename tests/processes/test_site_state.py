@@ -23,7 +23,7 @@ from pinfold.processes.site import derive_directory_settings
 from pinfold.processes.site_limits import merge_limits
 from pinfold.settings.keys import read_key
 from pinfold.settings.stores import open_shared_store
-from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
+from tests.support.etcd_server import NEEDS_ETCD
 from tests.support.kube import needs_programs
 from tests.support.live_folders import read_files
 from tests.support.processes import PINFOLD, SHORT_INTERVALS, make_cli_runner
@@ -31,12 +31,6 @@ from tests.support.seaweed import BUCKET, connect_s3, list_uploads, run_seaweed,
 from tests.support.site import Site, stop
 
 pytestmark = NEEDS_ETCD
-
-
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory):
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-        yield server
 
 
 @pytest.fixture
