@@ -23,7 +23,9 @@ from pinfold.cli.doctor.port import PortUse, ProbedPort
 from pinfold.cli.doctor.roles import HostRoles
 from pinfold.cli.doctor.survey import ProbedStores, Survey, judge_survey
 from pinfold.core.answers import NodeLine
+from pinfold.core.errors import WorldError
 from pinfold.loops.node_problems import make_problem_counters
+from pinfold.processes import probe
 from pinfold.settings.sources import load
 
 OPERATOR = HostRoles("")
@@ -220,3 +222,41 @@ def test_one_stall_of_the_host_is_no_broken_clock(monkeypatch, sleeps_ms, verdic
     readings_ns = iter([ms * 1_000_000 for each in sleeps_ms for ms in (0, each)])
     monkeypatch.setattr("pinfold.cli.doctor.host.perf_counter_ns", readings_ns.__next__)
     assert [each.verdict for each in judge_host(probe_host()) if each.what == "clock"] == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("error_type", "cause", "problems", "text"),
+    [
+        (probe.NoAnswer, "UnknownKey: it has rejected the key", "fail directory", "the key"),
+        (probe.NoAnswer, "", "warn directory", "with this #KEY"),
+        (WorldError, None, "warn directory", "with this #KEY"),
+    ],
+)
+def test_refused_key_is_no_timeout(monkeypatch, error_type, cause, problems, text):
+    def fail(*_):
+        error = error_type("no answer")
+        if cause is not None:
+            error.cause = cause
+        raise error
+
+    monkeypatch.setattr(probe, "fetch_status", fail)
+    monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
+    findings = judge_cell(cluster._probe_directory(("a",), "", 1))
+    assert describe_problems(findings) == problems
+    assert findings[0].sentence.endswith(text)
+
+
+@pytest.mark.parametrize(
+    ("is_open", "is_refused", "problems"),
+    [(False, True, ""), (True, False, "warn etcd"), (True, True, "fail etcd")],
+)
+def test_open_etcd_fails_only_without_the_operators_consent(is_open, is_refused, problems):
+    member = etcd.ProbedMember("a", 0.1, "3.6.0", accepts_anonymous_writes=is_open)
+    probed = etcd.ProbedEtcd((member,), None, is_refused)
+    assert describe_problems(etcd.judge_etcd(probed)) == problems
+
+
+@pytest.mark.parametrize(("leftovers", "verdict"), [((), "ok"), (("versions remain",), "warn")])
+def test_bucket_that_keeps_purged_data_gets_a_warning(leftovers, verdict):
+    bucket = tiers.ProbedBucket("s3://a", None, leftovers)
+    assert tiers.judge_shared_store("cold", bucket).verdict == verdict

@@ -11,6 +11,7 @@ from pinfold.core.ids import Tier
 from pinfold.core.reports import Part, Symptom, TierFill
 from pinfold.loops.broken_links import make_link_counters
 from pinfold.loops.node_problems import make_problem_counters
+from pinfold.loops.open_access import WARNINGS, WITHOUT_KEYS
 from pinfold.transport.keys import KEY_CHARS
 
 TIERS = TierFill(Tier.DRAM, 16_000_000, 15_000_000), TierFill(Tier.SSD, 300_000_000, 280_000_000)
@@ -104,3 +105,23 @@ def test_drain_that_awaits_a_store_does_not_advise_draining_it():
     report = make_report([evolve(NODES[0], draining=True, **wait), NODES[1]])
     (problem,) = describe_problems(report, SAMPLES)
     assert problem.endswith("(cold is full): repair the store if this lasts")
+
+
+@pytest.mark.parametrize(
+    ("wait", "text"),
+    [
+        ({"blocking_hold": "a pin"}, "its drain waits for the release of a pin"),
+        ({"awaited_nodes": ("a",), "wait_causes": ("is down",)}, "or drain it to"),
+        ({"awaited_nodes": ("a", "b"), "wait_causes": ("is down",) * 2}, "or drain each to"),
+    ],
+)
+def test_drain_names_what_it_waits_for(wait, text):
+    report = make_report([evolve(NODES[0], draining=True, **wait), NODES[1]])
+    (problem,) = describe_problems(report, SAMPLES)
+    assert text in problem
+
+
+def test_node_that_serves_anyone_is_named():
+    samples = SAMPLES | {"node/main/n1": {f"process.{WITHOUT_KEYS}": 1}}
+    problems = describe_problems(make_report(NODES), samples)
+    assert problems == [f"main/n1: {WARNINGS[WITHOUT_KEYS]}"]
