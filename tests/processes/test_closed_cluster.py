@@ -8,8 +8,10 @@ from contextlib import contextmanager
 import pytest
 
 import pinfold
+from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
+from pinfold.cli.doctor.etcd import probe_etcd
 from pinfold.processes.probe import find_free_port
-from tests.support.etcd_server import EtcdServer
+from pinfold.settings.sources import load
 from tests.support.live_folders import read_files
 from tests.support.other_user import NEEDS_ROOT, OTHER_USER, read_secret_as
 from tests.support.processes import PINFOLD, make_cli_runner
@@ -203,14 +205,6 @@ def test_site_refuses_a_remote_etcd_without_credentials(cli, tmp_path):
     assert "etcd.allow_anonymous" in expect_refusal(*start)
 
 
-@pytest.fixture
-def etcd(tmp_path_factory):
-    if not shutil.which("etcd"):
-        pytest.skip("needs etcd: apt install etcd-server")
-    with EtcdServer(tmp_path_factory.mktemp("etcd")) as server:
-        yield server
-
-
 def test_store_with_an_allowlist_needs_a_key(cli, etcd, tmp_path):
     flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}"
     cli("site", "site", *flags)
@@ -225,6 +219,34 @@ def test_store_with_an_allowlist_needs_a_key(cli, etcd, tmp_path):
     )
 
     assert client.read_prefix_snapshot(b"c1/0/c/term") == before != {}
+
+
+def test_store_with_only_revoked_keys_needs_a_key(cli, etcd):
+    SharedAllowlist(etcd.client("/pinfold/0")).revoke({"A" * 43: "admin"})
+    start = "directory", f"--bind=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}"
+
+    assert "protected" in expect_refusal(*start)
+
+    with serve(*start, OPEN) as directory:
+        report = cli("--endpoints", directory["endpoint"], "status", code=None).out
+    assert "keys.allow_unauthenticated is on" in report
+
+
+def test_open_etcd_fails_only_a_cluster_with_keys(etcd):
+    values = {"etcd.endpoints": etcd.urls[0].replace("127.0.0.1", "0.0.0.0")}
+    keys = {"keys.file": "directory.key"}
+    consent = {"etcd.allow_anonymous": "true"}
+    local = {"etcd.endpoints": etcd.urls[0]}
+    for more, is_refused in (
+        ({}, False),
+        (keys, True),
+        (keys | consent, False),
+        (keys | local, False),
+    ):
+        probed = probe_etcd(load(values | more).settings)
+        assert probed.members[0].accepts_anonymous_writes
+        assert probed.store is not None
+        assert probed.is_openness_refused is is_refused
 
 
 def test_doctor_tries_an_anonymous_write(cli, etcd, tmp_path):

@@ -8,6 +8,7 @@ from attrs import evolve
 
 import pinfold
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
+from pinfold.settings.sources import load
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.server_warns("fatal error")]
@@ -62,3 +63,15 @@ def test_directory_refuses_a_default_below_its_stores_contents(tmp_path, metadat
     assert cluster.directory.exit_code == 1
     assert "set stores.shared.capacity" in cluster.directory.read_log_tail()
     assert count_files(tmp_path / "stores") == len(KEYS)
+
+
+def test_local_cluster_sets_a_stores_capacity_only_if_it_has_been_chosen(tmp_path):
+    def write_settings(options):
+        cluster = LocalCluster(options)
+        cluster._write_config("")
+        return load(file=cluster.config_file).settings
+
+    options = ClusterOptions(data=tmp_path)
+    assert "stores.shared.capacity" in write_settings(options).default_sizes
+    sized = write_settings(evolve(options, store_capacity="8MiB"))
+    assert sized.stores["shared"].capacity_bytes == 8 * 2**20

@@ -335,3 +335,8 @@ def test_configuring_a_shared_store_enables_spilling_by_default():
 
 def test_lowering_high_watermark_lowers_default_low_watermark():
     assert load({"node.high_percent": "85"}).settings.node.low_percent == 83
+
+
+@pytest.mark.parametrize(("size", "slots"), [("0", 512 * 256), ("1B", 1), ("16KiB", 4)])
+def test_only_a_group_size_of_zero_selects_the_automatic_one(size, slots):
+    assert load({"node.group": size}).settings.node_config("").group_slots == slots

@@ -12,6 +12,7 @@ import pytest
 import pinfold
 from pinfold.core.directory.policy.policies import PLACEMENTS, POLICIES
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
+from pinfold.settings.policies import load_eviction_policy
 from pinfold.settings.sources import ConfigError, load
 
 GUIDE = (Path(__file__).parents[2] / "docs/backends.md").read_text(encoding="utf-8")
@@ -91,6 +92,11 @@ def test_local_cache_runs_a_custom_policy():
 def test_wrong_policy_is_refused_at_the_start(setting, name, message):
     with pytest.raises(ConfigError, match=rf"directory\.{setting} .*{message}"):
         load({f"directory.{setting}": name}).settings.directory_config()
+
+
+def test_misspelled_policy_of_a_flag_gets_the_choices():
+    with pytest.raises(ConfigError, match="--policy must be one of adaptive"):
+        load_eviction_policy("lur", "--policy")
 
 
 def test_other_settings_take_no_function():

@@ -61,3 +61,8 @@ def test_bad_value_names_its_cause(load_text, text, error):
 def test_retired_setting_is_no_flag(name):
     with pytest.raises(ConfigError, match=name.partition(".")[2]):
         load({name: "1"})
+
+
+def test_file_without_a_group_size_sets_none(tmp_path):
+    (file := tmp_path / "a.toml").write_text("node.dram = '1MiB'")
+    assert list(load(file=file).explicit_values) == ["node.dram"]

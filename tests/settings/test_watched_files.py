@@ -129,3 +129,13 @@ def test_emptied_allowlist_is_neither_loaded_nor_edited(allowed):
     assert keys.AllowlistFile(allowed.file)() is None
     with pytest.raises(keys.KeyFileError, match="is empty"):
         keys.make_key(allowed.file.parent, "client:new")
+
+
+def test_revoked_key_in_an_older_allowlist_is_logged(allowed, settle, caplog):
+    roles = keys.read_allowlist(allowed.file)
+    revoked, *others = roles
+    allowed.revoked[revoked] = roles[revoked]
+    allowed.file.write_text(f"# older\n{allowed.file.read_text()}")
+    with caplog.at_level(logging.INFO):
+        assert list(settle(allowed)) == others
+    assert f"ignored the revoked key {revoked}" in caplog.text
