@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from attrs import evolve
 
 from pinfold.backends.base import StoreFenced
 from pinfold.backends.metadata.memory import Fault, MemoryStore
@@ -27,10 +28,13 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory.loop import RESTART_PAUSE_MS, ClusterIdentity, DirectoryLoop
+from pinfold.loops.directory.loop import RESTART_PAUSE_MS, TOO_OLD, ClusterIdentity, DirectoryLoop
 from pinfold.loops.logs import make_log
+from pinfold.loops.roles import ALLOWED_PREFIX, MATCHES_COUNTER, Roles
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
+from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
+from pinfold.transport.releases import RELEASE, UNNAMED_RELEASE, Release
 
 A = Peer("client/a")
 NODE = Peer("tcp://127.0.0.1:9")
@@ -54,7 +58,7 @@ class DirectoryHarness:
     fds = ()
     ready_fds = ()
 
-    def __init__(self, **settings: str) -> None:
+    def __init__(self, roles: Roles | None = None, **settings: str) -> None:
         self.now = 1_000
         self.arrived: list[tuple[Peer, Any]] = []
         self.sent: list[Any] = []
@@ -68,7 +72,13 @@ class DirectoryHarness:
         log = make_log("directory", level="error")
         host = self
         self.loop = DirectoryLoop(
-            config, host, self, self.reopen_store, log, identity=ClusterIdentity(cluster="c1")
+            config,
+            host,
+            self,
+            self.reopen_store,
+            log,
+            identity=ClusterIdentity(cluster="c1"),
+            roles=roles,
         )  # type: ignore[arg-type]
         self.loop.start(self.store)
 
@@ -202,3 +212,51 @@ def test_directory_refuses_changes_until_its_term_is_persisted() -> None:
     assert "refused" in harness.query_status().trouble
     harness.run_iteration((A, commands.OpenSession(A, "other")))
     assert harness.sent[-1].answer.refusal.reason == "NotStored"
+
+
+@pytest.mark.parametrize(
+    ("message", "release", "is_refused"),
+    [
+        (CREATE[1], UNNAMED_RELEASE, True),
+        (CREATE[1], RELEASE, False),
+        (evolve(CREATE[1], by_run=True), UNNAMED_RELEASE, False),
+        (commands.Locate(A, "l", (group_id(KEY),)), UNNAMED_RELEASE, True),
+        (commands.Locate(A, "l", ()), UNNAMED_RELEASE, False),
+    ],
+)
+def test_client_that_would_misread_a_run_is_refused(
+    message: Any, release: Release, is_refused: bool
+) -> None:
+    harness = DirectoryHarness()
+    harness.loop.find_release = lambda _: release
+    harness.run_iteration(OPEN_SESSION)
+    harness.run_iteration((A, message))
+    assert (TOO_OLD.detail in repr(harness.sent[-1])) is is_refused
+    assert ("process.dropped" in dict(harness.query_status().counters)) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("role", "asked", "is_told"),
+    [("admin", "admin", True), ("admin", "", False), ("client:a", "client:a", False)],
+)
+def test_only_an_admin_who_asks_learns_of_keys(role: str, asked: str, is_told: bool) -> None:
+    key = KeyPair("k" * 43, "")
+    peer = Peer(make_client_identity("c", key))
+    harness = DirectoryHarness(Roles(Allowlist(lambda: {key.public: role})))
+    harness.run_iteration((peer, commands.Status(peer, "s", asked)))
+    counters = dict(harness.sent[-1].answer.counters)
+    assert (MATCHES_COUNTER in counters) is is_told
+    assert (ALLOWED_PREFIX + key.public in counters) is is_told
+
+
+def test_directory_without_keys_answers_a_question_about_them() -> None:
+    harness = DirectoryHarness()
+    harness.run_iteration((A, commands.Status(A, "s", "admin")))
+    assert MATCHES_COUNTER not in dict(harness.sent[-1].answer.counters)
+
+
+def test_heartbeat_counts_its_reads_as_groups_and_chunks() -> None:
+    stats = DirectoryHarness().loop.stats
+    heartbeat = reports.Heartbeat(NodeName("n"), 1, 1, 1, reads=((NO_COPY, 2),), chunks_read=7)
+    stats.observe_state_machine_step(heartbeat, Ready(), 0)
+    assert (stats.counts["hits"], stats.counts["chunk_hits"]) == (2, 7)

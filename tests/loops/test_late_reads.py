@@ -1,5 +1,6 @@
 """A node drops the reads whose callers have given up, wherever they wait."""
 
+import io
 from collections import deque
 from contextlib import closing
 from threading import Event
@@ -16,10 +17,13 @@ from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.events import WorkFailed
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Tier
 from pinfold.core.limits import TenantLimits
+from pinfold.core.node.state import MovePurpose, OpKind, StorageOp
 from pinfold.core.reports import Heartbeat, Part
-from pinfold.core.requests import GIVEN_UP, QUEUED, NodeRefused, Read
-from pinfold.loops.logs import make_log
+from pinfold.core.requests import GIVEN_UP, QUEUED, NodeRefused, Read, Write
+from pinfold.loops.logs import Log
 from pinfold.loops.node.flow_control import FlowControl
+from pinfold.loops.node.isolation import TenantIsolation
+from pinfold.loops.node.late_reads import SWEEP_MS, ReadDeadlines
 from pinfold.loops.node.loop import NodeLoop
 from tests.support.executor_harness import make_tier_instance_of_copy, wait_for_completions
 from tests.support.node_harness import (
@@ -54,6 +58,7 @@ class HungNode:
         self.inbox = []
         self.sent = []
         self.submitted = []
+        self.log = io.StringIO()
         wire = SimpleNamespace(
             poll=self.take_inbox,
             send=lambda _, message: self.sent.append(message),
@@ -71,7 +76,7 @@ class HungNode:
             self,
             wire,
             self.storage,
-            make_log("node", level="error"),
+            Log("node", stream=self.log),
             folders={},
             found=deque(),
             retry_unreadable=list.clear,
@@ -186,6 +191,70 @@ def test_dropped_reads_do_not_count_against_their_medium():
     node.run(at_ms=15_000)
     *_, heartbeat = [each for each in node.sent if type(each) is Heartbeat]
     assert not [each for each in heartbeat.symptoms if each.part in (Part.DISK, Part.STORE)]
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_logged"), [(Reason.CANCELLED, False), (Reason.FAILED, True)]
+)
+def test_dropped_read_is_not_logged_as_a_failure(reason, is_logged):
+    node = HungNode()
+    node.run(make_read("read", COPIES[0], 100), at_ms=0)
+    node.loop.step(WorkFailed(node.submitted[0].job, COPIES[0], reason))
+    assert ("storage I/O failed" in node.log.getvalue()) is is_logged
+
+
+def test_search_runs_at_intervals_and_only_while_a_read_has_a_deadline():
+    deadlines = ReadDeadlines()
+    state = SimpleNamespace(ops={})
+    read = make_read("read", COPIES[0], 1_000)
+    assert not deadlines.is_sweep_due(0)
+    deadlines.note_arrival(READER, read, 0)
+    deadlines.sweep(state, [(READER, read)], 0)
+    assert not deadlines.is_sweep_due(SWEEP_MS - 1)
+    assert deadlines.is_sweep_due(SWEEP_MS)
+    deadlines.sweep(state, [], SWEEP_MS)
+    assert not deadlines.is_sweep_due(60_000)
+
+
+@pytest.mark.parametrize(
+    ("source", "purpose", "kind", "is_abandoned"),
+    [
+        (Tier.SSD, MovePurpose.TIERING, OpKind.CLONE, True),
+        (Tier.HBM, MovePurpose.TIERING, OpKind.CLONE, False),
+        (Tier.SSD, MovePurpose.RECOVERY, OpKind.CLONE, False),
+        (Tier.SSD, MovePurpose.TIERING, OpKind.RELEASE, False),
+    ],
+)
+def test_late_read_abandons_only_the_promotion_of_its_file(source, purpose, kind, is_abandoned):
+    copy = COPIES[0]
+    load = StorageOp(1, OpKind.LOAD, copy, source, 0, client=READER, token="read")
+    move = SimpleNamespace(copy=copy, source=source, target=Tier.DRAM, purpose=purpose)
+    ops = {1: load, 2: StorageOp(2, kind, copy, Tier.DRAM, 0)}
+    deadlines = ReadDeadlines()
+    deadlines.note_arrival(READER, make_read("read", copy, 100), 0)
+    _, jobs = deadlines.sweep(SimpleNamespace(ops=ops, moves={copy: move}), [], 100)
+    assert jobs == ({1, 2} if is_abandoned else {1})
+
+
+def test_background_work_keeps_its_order_without_a_dropped_read():
+    isolation = TenantIsolation(HungNode().harness.node, print)
+    isolation.tenant_limits = {"t": TenantLimits("t", priority="low")}
+    reads = {at_ms: make_read(str(at_ms), COPIES[0], 0) for at_ms in (0, 2, 1)}
+    write = Write(READER, "write", COPIES[0], (0,), (0,))
+    for at_ms, request in (reads | {3: write}).items():
+        assert isolation.try_defer_request(READER, request, at_ms)
+    assert {read.token for _, read in isolation.iter_queued_reads()} == set("012")
+    isolation.cancel_reads([(READER, reads[0])])
+    served = [request.token for _, request in isolation.take_deferred_requests(60_000)]
+    assert served == ["1", "2", "write"]
+
+
+def test_writer_that_waits_for_a_buffer_is_told_while_io_progresses():
+    node = HungNode()
+    node.flow.waiting_writes = {READER: "write"}
+    node.flow.has_io_progress = True
+    node.flow.send_progress_notices(0)
+    assert [(each.token, each.refusal.check) for each in node.sent] == [("write", QUEUED)]
 
 
 def test_fetch_tells_its_source_how_long_it_waits():

@@ -6,17 +6,24 @@ from collections import deque
 import pytest
 from attrs import evolve
 
-from pinfold.core.effects import CloneInstance
-from pinfold.core.ids import CopyId, Tier
-from pinfold.core.node.state import TierRoom
+from pinfold.core import events
+from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, Ready, ReleaseInstance
+from pinfold.core.ids import CopyId, Reason, Tier
+from pinfold.core.node.state import OpKind, StorageOp, TierRoom
+from pinfold.core.reports import Heartbeat
 from pinfold.core.requests import NodeRefused, Write
 from pinfold.loops.logs import Log
+from pinfold.loops.node.health import HUNG_MS, FailureDetector
 from pinfold.loops.node.loop import Limits, NodeLoop
+from pinfold.loops.node.stopping import UNFLUSHED
 from pinfold.system.progress import watch_progress
-from tests.support.node_harness import NodeHarness, make_config
+from pinfold.transport.base import Counters
+from tests.support.node_harness import DIRECTORY, STORE, NodeHarness, make_config, make_spec
 
 GROUPS = 6
 NEVER = 10**9
+COPY = CopyId(0, 99, 0)
+FILE = Instance(COPY, Tier.SSD)
 
 
 class StoppingNode:
@@ -50,7 +57,7 @@ class StoppingNode:
             retry_unreadable=list.clear,
             limits=Limits(**limits),
         )
-        self.counters = {}
+        self.counters = Counters()
 
     def clock_us(self):
         return self.now_ms * 1_000
@@ -149,3 +156,83 @@ def test_long_stop_refuses_writes_that_would_prolong_it(after_ms, is_refused):
     node.loop.run_once()
     details = [each.refusal.detail for each in node.sent if type(each) is NodeRefused]
     assert ("the node is stopping" in details) is is_refused
+
+
+def test_stopping_node_is_not_ready_and_counts_its_unflushed_groups():
+    node = StoppingNode(1_000)
+    assert node.loop.unready_reason() == ""
+    assert f"process.{UNFLUSHED}" not in node.loop.collect_counters()
+    node.run_until(2_500)
+    assert node.loop.unready_reason() == "shutting down"
+    assert node.loop.collect_counters()[f"process.{UNFLUSHED}"] == GROUPS - 2
+
+
+def test_stop_wakes_the_loop_at_its_limit():
+    node = StoppingNode(9_000, stop_ms=1)
+    assert node.loop.run_once() is None
+    assert node.loop.next_wakeup_ms == node.now_ms + 1
+
+
+def test_needed_node_outlasts_its_flush_quietly():
+    node = StoppingNode(100)
+    node.loop.is_still_needed = lambda: node.now_ms < 10_000
+    node.run_until()
+    assert node.now_ms == 10_000
+    assert "flushing" not in node.log.getvalue()
+    assert "groups evicted for the flush" in node.log.getvalue()
+
+
+def test_host_can_cut_a_stop_short():
+    node = StoppingNode(9_000)
+    node.loop.is_stop_cut_short = lambda: node.now_ms >= 1_000
+    node.run_until()
+    assert node.now_ms == 1_000
+
+
+@pytest.mark.parametrize(("stopping_ms", "code"), [(0, 5), (1_000, 0)])
+def test_fenced_node_ends_at_once_and_fails_unless_it_was_stopping(stopping_ms, code):
+    node = StoppingNode(9_000)
+    node.run_until(stopping_ms)
+    node.harness.node.state.fenced = True
+    assert node.loop.unready_reason() == "shutting down"
+    assert node.loop.run_once() == code
+
+
+def start_io(node, work):
+    """Return a failure detector that has seen `work` start."""
+    detector = FailureDetector(node.harness.node, node, lambda: node.now_ms, node.disk)
+    detector.observe_state_machine_step(events.Tick(), Ready(transfer=(work,)), node.now_ms)
+    return detector
+
+
+@pytest.mark.parametrize(
+    ("work", "completion", "is_write"),
+    [
+        (ReleaseInstance(1, FILE), events.InstanceReleased(1, COPY), True),
+        (ReleaseInstance(1, FILE), events.WorkFailed(1, COPY, Reason.FAILED), False),
+        (LoadBlocks(1, FILE, make_spec("a"), (0,)), events.BlocksLoaded(1, COPY, (0,)), False),
+        (
+            ReleaseInstance(1, Instance(COPY, Tier.REMOTE_SSD, (), STORE)),
+            events.InstanceReleased(1, COPY),
+            False,
+        ),
+    ],
+)
+def test_only_a_change_of_the_disk_shows_that_a_flush_advances(work, completion, is_write):
+    detector = start_io(StoppingNode(NEVER), work)
+    detector.observe_state_machine_step(completion, Ready(), 700)
+    assert detector.find_last_disk_write_ms() == (700 if is_write else 0)
+
+
+@pytest.mark.parametrize(
+    ("waited_ms", "piece_ms", "is_refusing"),
+    [(HUNG_MS, NEVER, True), (HUNG_MS - 1, NEVER, False), (HUNG_MS, 1_000, False)],
+)
+def test_disk_refuses_writes_only_after_a_long_silence(waited_ms, piece_ms, is_refusing):
+    node = StoppingNode(NEVER, piece_ms)
+    node.now_ms = HUNG_MS
+    node.harness.node.state.ops[1] = StorageOp(1, OpKind.RELEASE, COPY, Tier.SSD, node.now_ms)
+    detector = start_io(node, ReleaseInstance(1, FILE))
+    node.now_ms += waited_ms
+    detector.send(DIRECTORY, Heartbeat("n1", 1, 1, 1))
+    assert bool(detector.writes.refusals) is is_refusing

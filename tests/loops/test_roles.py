@@ -8,7 +8,7 @@ from attrs import make_class
 from pinfold.core import commands, reports, requests
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import CopyId, NodeName, Peer, SessionId
-from pinfold.loops.roles import FORBIDDEN, UNKNOWN_COPY, Roles, parse_role
+from pinfold.loops.roles import FORBIDDEN, UNKNOWN_COPY, Roles, make_version_counter, parse_role
 from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
 
 ROLES = ("node:n1", "client:a", "admin")
@@ -111,3 +111,26 @@ def test_client_read_report_counts_only_its_tenants_copies(roles: Roles) -> None
 def test_invalid_role_is_refused(role: str) -> None:
     with pytest.raises(ValueError, match="invalid role"):
         parse_role(role)
+
+
+def test_directorys_own_key_may_only_ask_for_status() -> None:
+    key = KeyPair("d" * 43, "")
+    peer = make_client_identity("c", key)
+    roles = Roles(Allowlist(dict, own_key=key.public))
+    status = commands.Status(Peer("c"), "t")
+    assert roles.authorize_at_directory(peer, status) is status
+    assert roles.authorize_at_directory(peer, commands.OpenSession(Peer("c"), "t")) is None
+    stat = requests.NodeStat(Peer("c"), "t")
+    assert roles.authorize_at_node(peer, stat, tenant_of_copy) is stat
+    read = requests.Read(Peer("c"), "t", OWN_COPY, ())
+    assert roles.authorize_at_node(peer, read, tenant_of_copy) is FORBIDDEN
+    assert roles.get_visible_session_name_prefix(peer) == ""
+
+
+def test_node_role_may_not_ask_another_node_for_its_status(roles: Roles) -> None:
+    stat = requests.NodeStat(Peer("c"), "t")
+    assert roles.authorize_at_node(PEERS["node:n1"], stat, tenant_of_copy) is FORBIDDEN
+
+
+def test_version_counter_is_the_start_of_the_hash_or_zero() -> None:
+    assert [make_version_counter(each) for each in ("", "00000000001fff")] == [0, 0x1F]
