@@ -112,3 +112,9 @@ def test_client_maps_a_nodes_slab_at_a_huge_page(memfd):
         pipe.awaits_first_bytes = True
         pipe.receive()
     assert (len(pipe.memory), buffer_address(pipe.memory) % HUGE_PAGE_BYTES) == (SIZE, 0)
+
+
+@pytest.mark.parametrize("size", [0, -1])
+def test_shared_buffer_needs_a_positive_size(size):
+    with pytest.raises(ValueError, match="must be positive"):
+        pinfold.shared_buffer(size)

@@ -12,6 +12,7 @@ from benchmarks.clusters import RemoteClientWire
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.loops.client.fallbacks import FallbackLog
 from pinfold.transport.direct import connect_unix, listen_unix, unix_socket_name
+from pinfold.transport.keys import public_key_of
 from pinfold.transport.local_sockets import SocketFile, describe_own_socket
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
@@ -62,6 +63,29 @@ def test_other_user_needs_key_and_folder(
         server.listen_in_folder(tmp_path)
     exchange_messages(client, server)
     assert (server.address in client.shared) == (has_keys and has_folder)
+
+
+@on_one_host
+@pytest.mark.parametrize(
+    ("has_keys", "is_in_container"), [(True, True), (True, False), (False, True)]
+)
+def test_server_remembers_the_keys_whose_container_has_its_memory(
+    wires, memory, monkeypatch, has_keys, is_in_container
+):
+    monkeypatch.setattr(
+        "pinfold.transport.listener.is_own_user_outside_containers", lambda _: not is_in_container
+    )
+    if has_keys:
+        cluster = AuthCluster(wires, memory=memory)
+        server = cluster.server
+        client = cluster.add_client()
+    else:
+        server = wires(ServerWire, memory=memory)
+        client = wires(ClientWire, "client/a")
+    exchange_messages(client, server)
+    assert server.address in client.shared
+    is_remembered = has_keys and is_in_container
+    assert server.keys_with_memory == ({public_key_of(client.name)} if is_remembered else set())
 
 
 @on_one_host

@@ -6,17 +6,19 @@ import struct
 import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
 from pinfold.core.ids import Peer
 from pinfold.core.requests import NodeStat
-from pinfold.transport import tcp_owners
+from pinfold.transport import local_sockets, own_user, tcp_owners
 from pinfold.transport.base import CannotBind, UnknownKey
 from pinfold.transport.codec import encode_message
 from pinfold.transport.direct import Pipe
 from pinfold.transport.local_sockets import is_own_user_outside_containers
 from pinfold.transport.own_user import OwnUserRule
+from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ServerWire
 from tests.support.other_user import NEEDS_ROOT, OTHER_USER, act_as
 from tests.support.waiting import wait_until
@@ -115,14 +117,94 @@ def test_connected_peer_without_a_known_user_is_refused(rule, stack, monkeypatch
         rule.check_peer(accepted)
 
 
-def test_burst_of_connections_needs_one_read_of_proc(stack, monkeypatch):
-    accepted = [connect_pair(stack, os.geteuid())[1] for _ in range(100)]
+@pytest.mark.parametrize(
+    ("user", "error"), [(None, ConnectionResetError), (OTHER_USER, UnknownKey)]
+)
+def test_peer_that_has_hung_up_is_refused_only_if_its_user_is_known(
+    rule, stack, monkeypatch, user, error
+):
+    peer, accepted = connect_pair(stack, os.geteuid())
+    peer.shutdown(socket.SHUT_WR)
+    assert accepted.recv(1) == b""
+    monkeypatch.setattr(type(rule._table), "find_peer_owner", lambda *_: user)
+
+    with pytest.raises(error):
+        rule.check_peer(accepted)
+
+
+def test_peer_that_has_stopped_sending_has_no_owner(rule, stack):
+    peer, accepted = connect_pair(stack, os.geteuid())
+    peer.shutdown(socket.SHUT_WR)
+    assert accepted.recv(1) == b""
+
+    assert rule._table.find_peer_owner(accepted) is None
+
+
+@pytest.mark.parametrize("kernel", ["sock_diag"], indirect=True)
+def test_peer_that_the_kernel_does_not_know_has_no_owner(rule, stack):
+    """The kernel is asked about two ports that no connection joins, as for a remote peer."""
+    first, second = (stack.enter_context(socket.socket()) for _ in range(2))
+    for each in (first, second):
+        each.bind(("127.0.0.1", 0))
+    remote = SimpleNamespace(
+        family=socket.AF_INET, getpeername=first.getsockname, getsockname=second.getsockname
+    )
+
+    assert rule._table.find_peer_owner(remote) is None
+
+
+@pytest.mark.parametrize("kernel", ["sock_diag"], indirect=True)
+def test_closed_server_closes_its_table(kernel):
+    with ServerWire(own_user_only=True) as server:
+        netlink = server._user_rule._table._netlink
+    assert netlink.fileno() == -1
+    assert server._router.socket.closed
+
+
+def test_server_with_a_key_needs_no_table(monkeypatch, tmp_path):
+    monkeypatch.setattr(tcp_owners, "SockDiag", lack_sock_diag)
+    monkeypatch.setattr(tcp_owners, "PROC_NET", tmp_path)
+
+    with ServerWire(key=generate_key_pair(), own_user_only=True) as server:
+        assert "#" in server.address
+
+
+@pytest.mark.parametrize(("mapped_users", "overflow_user"), [(2**32 - 1, None), (1, 1)])
+def test_strangers_share_an_id_only_if_some_users_are_unmapped(
+    monkeypatch, mapped_users, overflow_user
+):
+    files = {"/proc/self/uid_map": f"0 0 {mapped_users}\n", "/proc/sys/kernel/overflowuid": "1\n"}
+    monkeypatch.setattr(
+        own_user, "Path", lambda name: SimpleNamespace(read_text=lambda _: files[name])
+    )
+
+    assert own_user._find_overflow_user() == overflow_user
+
+
+@pytest.mark.parametrize("own_kind", ["mnt", "net", "pid", "user"])
+def test_one_namespace_of_its_own_makes_a_peer_a_container(monkeypatch, own_kind):
+    def identify(kind, process="self"):
+        return f"{kind}:{process}" if kind == own_kind else kind
+
+    monkeypatch.setattr(local_sockets, "_identify_namespace", identify)
+    first, second = socket.socketpair()
+    with first, second:
+        assert not is_own_user_outside_containers(first)
+
+
+@pytest.mark.parametrize(("have_left", "owner"), [(False, os.geteuid()), (True, None)])
+def test_burst_of_connections_needs_one_read_of_proc(stack, monkeypatch, have_left, owner):
+    peers, accepted = zip(*[connect_pair(stack, os.geteuid()) for _ in range(100)], strict=True)
+    if have_left:
+        for peer in peers:
+            peer.close()
+        assert {each.recv(1) for each in accepted} == {b""}
     table = tcp_owners.ProcNet()
     reads = []
     read_tables = table._read_tables
     monkeypatch.setattr(table, "_read_tables", lambda: reads.append(read_tables()))
 
-    assert {table.find_peer_owner(each) for each in accepted} == {os.geteuid()}
+    assert {table.find_peer_owner(each) for each in accepted} == {owner}
     assert len(reads) < 10  # other tests' sockets can make a read skip rows
 
 

@@ -6,8 +6,8 @@ import pytest
 
 import pinfold
 from pinfold.transport import links, listener, reactor
-from pinfold.transport.envelope import Reject
-from pinfold.transport.releases import OLDEST_PEER, RELEASE, Release
+from pinfold.transport.envelope import Reject, Welcome
+from pinfold.transport.releases import OLDEST_PEER, RELEASE, UNNAMED_RELEASE, Release
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.compatibility.releases import COMMITS
 from tests.support.zmq_harness import (
@@ -60,6 +60,32 @@ def test_older_peer_is_told_to_upgrade(server, client, module, monkeypatch):
     peer = "client/a" if module is links else server.address
     assert problem.kind == "WrongVersion"
     assert f"{peer} (release 0.9) is older than release {OLDEST_PEER}: upgrade it" in problem.detail
+
+
+def test_unknown_client_names_no_release(server):
+    assert server.find_release("client/a") == UNNAMED_RELEASE
+
+
+def test_server_that_does_not_greet_direct_sockets_is_too_old(server, client, monkeypatch):
+    send = server._send_control_message
+
+    def send_as_older_server(routing_id, control):
+        if isinstance(control, Welcome):
+            control.greets_direct_sockets = False
+        return send(routing_id, control)
+
+    monkeypatch.setattr(server, "_send_control_message", send_as_older_server)
+    assert f"older than release {OLDEST_PEER}" in wait_for_problem(server, client).detail
+
+
+def test_older_server_learns_why_another_server_refuses_it(server, monkeypatch):
+    with closing(ServerWire("tcp://127.0.0.1:0", limits=LONG_TIMEOUTS)) as newer:
+        server.send(newer.address, make_node_stat_request())
+        poll_until(server, newer, until=make_message_count_condition(1))
+        monkeypatch.setattr(listener, "RELEASE", TOO_OLD)
+        newer.send(server.address, make_node_stat_request())
+        poll_until(server, newer, until=lambda _: server.counters.problems)
+    assert f"{server.address} (release 0.9) is older" in server.take_problems()[0].detail
 
 
 @pytest.mark.parametrize(
