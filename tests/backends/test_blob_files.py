@@ -141,11 +141,13 @@ def test_only_a_large_file_is_staged_outside_memory(files, monkeypatch):
     assert [file.name is None for file in files.staged.values()] == [True, False]
 
 
-def test_close_frees_the_staged_files(files):
+def test_close_frees_the_staged_files_and_closes_the_store(files, store):
+    store.values["open"] = b""
+    store.close = store.values.clear
     files.create(PARTIAL, 1)
     file = files.staged[PARTIAL]
     files.close()
-    assert (file.closed, files.staged) == (True, {})
+    assert (file.closed, files.staged, store.values) == (True, {}, {})
 
 
 @pytest.mark.parametrize(

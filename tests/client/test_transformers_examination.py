@@ -172,3 +172,9 @@ def test_untested_multimodal_type_gets_neither_images_nor_positions():
     assert read_prompt(model, ids, None, {}).overrides == {}
     with pytest.raises(Uncacheable, match="pixel_values"):
         read_prompt(model, ids, None, inputs)
+
+
+def test_token_types_without_pixels_are_a_prompt_of_text():
+    ids = torch.tensor([[5, 6, 7]])
+    prompt = read_prompt(build_model("Qwen3-VL"), ids, None, {"mm_token_type_ids": 0 * ids})
+    assert (prompt.tokens, prompt.images.spans) == ([5, 6, 7], [])
