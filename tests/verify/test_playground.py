@@ -258,6 +258,12 @@ def test_editor_quotes_only_the_current_code_in_a_traceback(check):
     assert "b = 2 / 0" in result["text"]
 
 
+def test_editor_quotes_an_edit_that_keeps_the_files_size_and_time(check):
+    keep_time = "import os\nos.utime('lock.py', (0, 0))\n"
+    check(keep_time + "1 / 0")
+    assert "2 / 0" in check(keep_time + "2 / 0")["text"]
+
+
 def test_editor_checks_the_model_that_is_named_machine(check):
     result = check(
         "from transitions import Machine\n"
