@@ -55,6 +55,9 @@ async def await_call(runner: CallRunner, answer: CallFuture) -> Done:
 
 async def abort_write(writer: SteppedWriter) -> None:
     """Do what `writer.abort` does, without blocking a thread. A cancellation waits for it."""
+    if writer.is_finished:
+        # A wait here would let a cancellation discard the result of `seal`, and leak its pin.
+        return
 
     async def take_steps() -> None:
         for answer in writer.iter_abort_steps():

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Self
 
 from pinfold.backends.tiers.slab import Pieces
-from pinfold.client.awaiting import abort_write, await_call, await_shielded, run_in_thread
+from pinfold.client.awaiting import abort_write, await_call, run_in_thread
 from pinfold.client.writer import SteppedWriter
 from pinfold.core.answers import Created
 from pinfold.core.client.calls import PutDone
@@ -67,9 +66,6 @@ class AsyncReservation(_ReservedBlocks):
 
     async def seal(self) -> PutDone:
         """End the access to the blocks, and wait until the group is readable."""
-        return await await_shielded(asyncio.ensure_future(self._seal()))
-
-    async def _seal(self) -> PutDone:
         await run_in_thread(self._end_writing)
         sealed = self._writer.submit_seal(self._writer.make_seal_op())
         done: PutDone = (await await_call(self._writer.runner, sealed)).value
@@ -77,6 +73,8 @@ class AsyncReservation(_ReservedBlocks):
 
     async def abort(self) -> None:
         """End the access to the blocks, and free them. Does nothing after `seal`."""
+        if self._writer.is_finished:
+            return  # without a wait, for the same reason as in `abort_write`
         try:
             await run_in_thread(self._view.release)
         finally:
