@@ -109,7 +109,7 @@ def test_slab_reader_cannot_write(dram_tier: DramTier) -> None:
 
 def test_slab_works_without_os_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, conda-forge's Python lacks `os.memfd_create`."""
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     with closing(DramTier(4, "n1")) as tier:
         TierConformance.put(tier, make_sample_copy_in_dram(1, 0, 1))
         assert read_from_slab(map_slab(tier), make_sample_copy_in_dram(1, 0, 1))

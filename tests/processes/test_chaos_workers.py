@@ -5,8 +5,7 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import nullcontext, suppress
-from pathlib import Path
+from contextlib import nullcontext
 
 import pytest
 
@@ -19,6 +18,7 @@ from pinfold.testing.chaos.reach import check_servers_were_reached
 from pinfold.testing.chaos.workers import Program
 from pinfold.transport.resolver import Resolver
 from tests.support.embed_hosts import ROOT, make_key
+from tests.support.processes import is_running, read_state
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
@@ -40,14 +40,8 @@ SERVER = (
 )
 
 
-def read_state(pid):
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    return "Z"
-
-
 def list_running(pids):
-    return [pid for pid in pids if read_state(pid) != "Z"]
+    return [pid for pid in pids if is_running(pid)]
 
 
 @pytest.fixture

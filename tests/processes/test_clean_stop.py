@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import select
 import signal
 import subprocess
 from hashlib import shake_128
@@ -13,7 +12,7 @@ from attrs import evolve
 
 import pinfold
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import PINFOLD
+from tests.support.processes import PINFOLD, is_running
 from tests.support.waiting import wait_until
 
 
@@ -105,13 +104,11 @@ def test_second_signal_to_up_ends_its_nodes(tmp_path):
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up:
         try:
             pid = json.loads(up.stdout.readline())["nodes"]["n1"]["pid"]
-            exited = os.pidfd_open(pid)
             os.kill(pid, signal.SIGSTOP)  # it would wake and flush when `up` exits
             up.send_signal(signal.SIGINT)
             up.send_signal(signal.SIGTERM)
             assert up.wait(30) < 0
         finally:
             up.kill()
-    wait_until(lambda: select.select([exited], [], [], 0)[0], "the node has exited")
-    os.close(exited)
+    wait_until(lambda: not is_running(pid), "the node has exited")
     assert "stopping" not in (tmp_path / "logs" / "n1.log").read_text()

@@ -30,6 +30,7 @@ def remove_linux_interfaces():
     for module, pattern in LINUX_NAMES.items():
         for name in [name for name in vars(module) if re.fullmatch(pattern, name)]:
             delattr(module, name)
+    os.process_cpu_count = os.cpu_count  # as `os` defines it without `sched_getaffinity`
     find_symbol = ctypes.CDLL.__getitem__
 
     def find_portable_symbol(library, name):

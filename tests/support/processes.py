@@ -7,6 +7,7 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -142,3 +143,15 @@ def prepend_folder_to_absolute_paths(folder: Path, text: str) -> str:
 def random_loopback_subnet() -> str:
     """Return the first three octets of a random loopback subnet, where all ports should be free."""
     return ".".join(["127", *(str(random.randint(1, 250)) for _ in range(2))])
+
+
+def read_state(pid: int) -> str:
+    """Return the kernel's letter for a process's state. One that is gone counts as a zombie."""
+    with suppress(OSError):
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+        return stat.rpartition(")")[2].split()[0]
+    return "Z"
+
+
+def is_running(pid: int) -> bool:
+    return read_state(pid) != "Z"

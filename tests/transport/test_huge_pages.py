@@ -11,6 +11,7 @@ import sys
 import pytest
 
 import pinfold
+from pinfold.backends.tiers.slab import create_memfd
 from pinfold.transport.base import KIB, MIB
 from pinfold.transport.buffers import buffer_address
 from pinfold.transport.direct import Pipe
@@ -23,7 +24,7 @@ MADV_COLLAPSE = 25
 
 @pytest.fixture
 def memfd():
-    with os.fdopen(os.memfd_create("window"), "r+b", buffering=0) as file:
+    with os.fdopen(create_memfd("window"), "r+b", buffering=0) as file:
         file.truncate(SIZE)
         yield file.fileno()
 
