@@ -1,5 +1,5 @@
 # Start with `make demo` and `make test`. `make help` lists all targets, from the comments that start with ## and ###.
-# Needs only make, git and Python 3.11 or newer; `make PYTHON=python3.12 setup` chooses another Python.
+# Needs only make, git and Python 3.15 or newer; `make PYTHON=python3.15 setup` chooses another Python.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -32,10 +32,14 @@ PARTS ?=
 ## Create .venv with all extras except torch, transformers, docs and bench
 setup: $(STAMP)
 
+IS_CURRENT := 'import sys; sys.exit(sys.version_info < (3, 15))'
+
 # Reinstall only when one of these files changes.
 $(STAMP): pyproject.toml $(CONSTRAINTS)
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	  echo "pinfold needs Python 3.11 or newer, but '$(PYTHON)' is older or missing: try 'make PYTHON=python3.12 setup'." >&2; exit 1; }
+	@$(PYTHON) -c $(IS_CURRENT) 2>/dev/null || { \
+	  echo "This needs Python 3.15 or newer, but '$(PYTHON)' is older or missing: try 'make PYTHON=python3.15 setup'." >&2; exit 1; }
+	@test ! -e $(BIN)/python || $(BIN)/python -c $(IS_CURRENT) || { \
+	  echo "$(VENV) was made with a Python older than 3.15: delete that folder, and try again." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
 	  echo "'$(PYTHON)' cannot create virtual environments: install its venv module (on Debian: apt install python3-venv)." >&2; exit 1; }
 	@test -L pinfold/core || { \
@@ -144,7 +148,7 @@ newest:
 	@diff --unified=0 constraints.txt .venv-newest/constraints.txt || \
 	  echo "If the checks below pass: cp .venv-newest/constraints.txt constraints.txt, and explain the update in the commit."
 	@$(MAKE) --no-print-directory --keep-going VENV=.venv-newest CONSTRAINTS= lint types test test-extended; checks=$$?; \
-	  PYTHON=$(PYTHON) tests/engines/run --latest && exit $$checks
+	  tests/engines/run --latest && exit $$checks
 
 ### Verification (specs/verification.md)
 .PHONY: explore explore-share explore-deep check-full swarm new-seeds prove spec mutants mutants-full find
@@ -207,11 +211,12 @@ find: $(STAMP)
 .PHONY: torch transformers engines cuda gpu
 
 ## Install CPU-only torch, for the tensor and HBM tier tests
-# If pip finds only the multi-gigabyte CUDA build, they are skipped.
+# If pip finds only the CUDA build (3 GB), they are skipped, unless ANY_TORCH=1 accepts that build.
+TORCH := torch==2.16.0
 torch: $(STAMP)
 	@if $(BIN)/python -c 'import torch' 2>/dev/null; then :; \
-	elif $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - torch==2.13.0 2>/dev/null | grep -q '+cpu"'; \
-	then $(PIP) torch==2.13.0; else echo "no CPU build of torch found: tests that need it will be skipped"; fi
+	elif [ -n "$(ANY_TORCH)" ] || $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - $(TORCH) 2>/dev/null | grep -q '+cpu"'; \
+	then $(PIP) $(TORCH); else echo "no CPU build of torch found: tests that need it will be skipped (ANY_TORCH=1 installs the CUDA build, 3 GB)"; fi
 
 ## Also install transformers, PEFT, bitsandbytes, Pillow and two models (790 MB)
 # PEFT depends on torch, so without this check pip could fetch the CUDA build.
@@ -222,9 +227,9 @@ transformers: torch
 	[get(f'HuggingFaceTB/{name}-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors']) for name in ('SmolLM2-135M', 'SmolVLM-256M')]"
 
 ## Test real inference engines in a separate environment (4 GB)
-# TORCH_INDEX: a package index with CPU builds of torch.
+# ENGINE_PYTHON: a Python that all engines support. TORCH_INDEX: a package index with CPU builds of torch.
 engines:
-	PYTHON=$(PYTHON) tests/engines/run
+	tests/engines/run
 
 ## Test the CUDA builds on a stand-in runtime, after `make engines`; needs gcc
 # Installs 1.2 GB more.
@@ -269,7 +274,7 @@ $(VENV)/.bench: $(STAMP)
 ### Documentation and generated files
 .PHONY: play reference manifests docs
 
-## Build the browser playground; needs node and npm
+## Build the browser playground; needs Node.js 26 and npm
 play: $(STAMP)
 	mkdir -p build/play && cp docs/learn/play/package.json build/play
 	npm install --prefix build/play --no-package-lock --no-audit --no-fund --loglevel error
@@ -290,7 +295,7 @@ manifests:
 
 ## Build the site in build/site, and check its links; needs npm
 # Includes the playground if `make play` has run. docs/search.js ranks the search results.
-MERMAID := 12.4.1
+MERMAID := 13.0.0
 LUNR := 2.3.9
 IFRAME_WORKER := 1.0.4
 docs: $(VENV)/.docs build/mermaid-$(MERMAID).tgz build/lunr-$(LUNR).tgz build/iframe-worker-$(IFRAME_WORKER).tgz

@@ -1,9 +1,12 @@
 # Installs the programs that the checks need, unless they are on the PATH. Sourced by `run` and `release`.
 
 # The system's own Python is built with optimization, and takes a third less time than one that is not.
-if [ -z "${PYTHON:-}" ] && /usr/bin/python3 -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-  export PYTHON=/usr/bin/python3
+if [ -z "${ENGINE_PYTHON:-}" ] && /usr/bin/python3.11 -c 'import ensurepip, venv' 2>/dev/null; then
+  export ENGINE_PYTHON=/usr/bin/python3.11
 fi
+
+# The checks must not skip the tests that need torch, even if the package index has no CPU build.
+export ANY_TORCH=1
 
 add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/kube/bin:$PWD/build/redis/bin"; }
 

@@ -56,7 +56,8 @@ def judge_cell(outcome, values=None):
     [
         ({}, ""),
         ({"platform": "darwin"}, "fail python"),
-        ({"python": (3, 15, 0)}, "warn python"),
+        ({"python": (3, 15, 9)}, ""),
+        ({"python": (3, 16, 0)}, "warn python"),
         ({"libraries": (ProbedLibrary("zmq", ""),)}, ""),
         ({"sleep_ms": 8.9}, "fail clock"),
         ({"sleep_ms": 2_001}, "fail clock"),

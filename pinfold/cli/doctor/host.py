@@ -113,8 +113,8 @@ def _judge_python(host: ProbedHost) -> Finding:
     if host.platform != "linux":
         return Finding("python", FAIL, f"pinfold requires Linux, but this is {host.platform}")
     python = "Python " + ".".join(map(str, host.python))
-    if host.python >= (3, 15):
-        message = f"{python} is newer than those pinfold is tested with (3.11 to 3.14)"
+    if host.python >= (3, 16):
+        message = f"{python} is newer than those pinfold is tested with (3.11 to 3.15)"
         return Finding("python", WARN, message)
     return Finding("python", OK, python)
 

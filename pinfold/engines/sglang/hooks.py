@@ -69,7 +69,8 @@ def may_have_missed_updates() -> bool:
 
     SGLang's argument names such a backend only after its attachment, on every rank.
     """
-    return runtime_context.get_memory().hicache_storage_backend != "dynamic"
+    backend: str | None = runtime_context.get_memory().hicache_storage_backend
+    return backend != "dynamic"
 
 
 def follow_weights(backend: object, identity: ServerIdentity) -> None:

@@ -116,7 +116,7 @@ def build_engine_identity(
     target = config.model_config
     load = config.load_config
     loader = _read_fields(load, "load_format", "model_loader_extra_config", "ignore_patterns")
-    parts = layout | {
+    parts: dict[str, Any] = layout | {
         "model": _collect_model_identity_fields(target, surveys),
         "load": loader | respell_loader_flags(config),
         "cache": _read_fields(
