@@ -15,6 +15,7 @@ from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.effects import Ready
 from pinfold.core.errors import Refusal
 from pinfold.core.events import Tick
+from pinfold.core.evolve import evolve
 from pinfold.core.ids import (
     CopyId,
     HoldId,
@@ -148,13 +149,17 @@ class ClientHarness:
         assert isinstance(reply, Failed), reply
         return reply.refusal.reason
 
-    def answer_locate(self, *puts: PutGroup, revision: int = 6, **changes: Any) -> commands.Locate:
+    def answer_locate(
+        self, *puts: PutGroup, revision: int = 6, loadable: bool = False, **changes: Any
+    ) -> commands.Locate:
         """Answer the client's `Locate` with routes to the groups in `puts`.
 
         All other requested groups are reported as missing.
         """
         query: commands.Locate = self.take_message(commands.Locate)
-        routes = {put.spec.group: make_route(put, **changes) for put in puts}
+        routes = {
+            put.spec.group: evolve(make_route(put, **changes), loadable=loadable) for put in puts
+        }
         missing = tuple(
             [
                 answers.Missing(group, -1, Reason.NONE)

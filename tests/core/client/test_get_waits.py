@@ -98,6 +98,12 @@ def test_get_replicates_group_from_shared_store_to_preferred_node() -> None:
     assert isinstance(harness.replies["x"], Done)
 
 
+def advance_to_next_lookup(harness):
+    while harness.has_no_sent_message(commands.Locate):
+        assert "x" not in harness.replies
+        harness.advance(1)
+
+
 @pytest.mark.parametrize("outcome", ["readable", "gone"])
 def test_only_failed_loads_from_shared_store_count_as_attempts(outcome: str) -> None:
     harness = ClientHarness()
@@ -114,13 +120,40 @@ def test_only_failed_loads_from_shared_store_count_as_attempts(outcome: str) -> 
             answers.Awaited(STORED_GROUP, outcome, 1, revision, Reason.NONE),
             revision=revision,
         )
-        if outcome == "gone":
-            harness.advance(100)
+        if outcome == "readable":
+            harness.answer_locate(STORED, address=Peer(""), revision=revision)
+        advance_to_next_lookup(harness)
         harness.answer_locate(STORED, address=Peer(""), revision=revision)
     if outcome == "gone":
         assert harness.failure_reason("x") == "AttemptsUsed"
     else:
         assert harness.take_command(commands.Replicate).body.group == STORED_GROUP
+
+
+@pytest.mark.parametrize("loadable", [False, True])
+@pytest.mark.parametrize("is_evicted_after_lookup", [False, True])
+def test_get_backs_off_while_its_new_replicas_are_evicted(loadable, is_evicted_after_lookup):
+    harness = ClientHarness()
+    harness.call("x", GetGroup(STORED_GROUP), timeout_ms=60_000)
+    began = harness.now
+    loads = 8
+    for revision in range(8, 8 + loads):
+        harness.answer_locate(STORED, address=Peer(""), revision=revision, loadable=loadable)
+        if not loadable:
+            if revision == 8:
+                harness.open_session(lease_ms=600_000)
+            accepted = answers.ReplicaAccepted(STORED_GROUP, COPY, revision)
+            harness.answer_command(harness.take_command(commands.Replicate), accepted)
+        query = harness.take_message(commands.Await)
+        loaded = answers.Awaited(STORED_GROUP, query.want, 1, revision, Reason.NONE)
+        harness.answer_query(query.token, loaded, revision=revision)
+        if is_evicted_after_lookup:
+            harness.answer_locate(STORED, revision=revision)
+            harness.refuse_node_request(harness.take_message(requests.Read), "StaleCopy")
+        harness.answer_locate(STORED, address=Peer(""), revision=revision, loadable=loadable)
+        assert not harness.sent
+        advance_to_next_lookup(harness)
+    assert harness.now - began > loads * harness.client.config.backoff_ms
 
 
 def test_pin_on_shared_store_copy_is_released_before_loading_to_node() -> None:
