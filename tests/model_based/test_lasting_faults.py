@@ -1,10 +1,11 @@
 """Pairs of a lasting fault and routine work, under the call model's rules for full nodes."""
 
+from contextlib import ExitStack
 from itertools import count
 
 import pytest
 
-from pinfold import Tier
+from pinfold import CallFailed, Tier
 from pinfold.core.effects import CloneInstance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.node import freeing
@@ -116,6 +117,39 @@ def bring_to_hung_disk(operators, _rng, client):
 
 def test_chunk_on_a_hung_disk_is_not_reported_as_brought():
     run_steps([bring_to_hung_disk, routine.look_up_documents], nodes=2)
+
+
+@pytest.mark.parametrize(("obstacle", "run"), [("ref", 1), ("ref", 3), ("drain", 1)])
+def test_put_fails_until_it_can_replace_a_chunk_on_a_hung_disk(obstacle, run):
+    with routine.start_operators(find_seed(nodes=1, reserve=MEMORY_SLOTS)) as operators:
+        cluster = operators.cluster
+        cache = operators.caches["a"]
+        document = operators.make_document(TENANT)
+        chunks = [make_content(key, version=0) for key in document]
+        cache.store_chain(document, chunks, run=run)
+        cluster.stop_node("n1")
+        cluster.start_node("n1")
+        cluster.advance(DETECTION_MS)
+        hang(operators)
+        key = operators.make_key(TENANT)
+        operators.call("a", "put_cache", key, make_content(key, version=0), tier=Tier.SSD)
+        cluster.advance(DETECTION_MS)
+        assert cache.find_prefix(document) == 0
+
+        with ExitStack() as obstacles:
+            if obstacle == "ref":
+                for key in document:
+                    obstacles.callback(cache.unref, cache.ref(key).hold)
+            else:
+                cache.drain("n1")
+                obstacles.callback(cache.drain, "n1", on=False)
+            with operators.ending_within(BACKOFFS_MS):
+                results = cache.store_chain(document, chunks, run=run)
+            assert all(isinstance(each, CallFailed) for each in results)
+            assert {each.refusal.reason for each in results} == {"Unreadable"}
+
+        cache.store_chain(document, chunks, run=run)
+        assert operators.load("a", document) == len(document)
 
 
 def hang_during_moves(operators, _rng, client):

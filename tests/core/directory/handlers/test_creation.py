@@ -551,7 +551,7 @@ def test_only_the_writer_aborts_its_write_on_the_avoided_node(
 
 
 @pytest.mark.parametrize("pin", [False, True])
-def test_put_of_existing_group_routes_to_its_node_or_a_failing_disk(pin: bool) -> None:
+def test_put_of_existing_group_routes_to_its_node_unless_the_disk_fails(pin: bool) -> None:
     d = StagedDirectory()
     d.add("a", N1, N2)
     exists = d.execute(Create(A, N2, pin=pin, request="r"))
@@ -560,10 +560,14 @@ def test_put_of_existing_group_routes_to_its_node_or_a_failing_disk(pin: bool) -
         {exists.hold: "r"} if pin else {}
     )
     assert (exists.hold is not None) is pin
-    for index, node in enumerate((N1, N2)):
-        d.change_copy("a", index, tier=Tier.SSD)
-        d.fail(node, Part.DISK, unreadable=True)
+    d.change_copy("a", 1, tier=Tier.SSD)
+    d.fail(N2, Part.DISK, unreadable=True)
     assert d.execute(Create(A, N2, pin=pin)).route.node == N1
+    d.change_copy("a", 0, tier=Tier.SSD)
+    d.fail(N1, Part.DISK, unreadable=True)
+    holds = set(d.state.holds)
+    assert d.execute(Create(A, N2, pin=pin)).refusal.reason == "Unreadable"
+    assert set(d.state.holds) == holds
 
 
 @pytest.mark.parametrize(("limit", "keeps_parent"), [(1, True), (2, False)])

@@ -277,13 +277,15 @@ def test_dry_run_leaves_all_soft_state_unchanged() -> None:
     assert d.state == before
 
 
-def test_dry_run_explains_a_pin_in_an_unreadable_store() -> None:
+@pytest.mark.parametrize("is_put", [False, True])
+def test_dry_run_explains_a_pin_or_put_in_an_unreadable_store(is_put: bool) -> None:
     d = StagedDirectory(stores=1)
     a = d.add("a")
     d.move_and_commit("a", STORE)
     for node in d.state.nodes:
         d.fail(node, Part.STORE, STORE, unreadable=True)
-    explained = d.send_request(Explain(CLIENT, "q", d.session, commands.Pin(a)))
+    body = commands.Create(d.get_group("a").spec) if is_put else commands.Pin(a)
+    explained = d.send_request(Explain(CLIENT, "q", d.session, body))
     assert explained.refusal.reason == "Unreadable"
     assert "row REMOTE/PIN, check some_copy_readable: no -> Unreadable" in explained.steps
 
