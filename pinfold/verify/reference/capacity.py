@@ -123,10 +123,10 @@ def _find_quota_copies(model: ModelState, tenant: str, quota_slots: int) -> int:
     if records := limits_of(model.limits, tenant).records:
         return records
     groups_max: int = model.settings.groups_max
-    nodes = [line for line in model.view.status.nodes if line.node in model.hosts]
-    node_records = sum(model.hosts[line.node].copies_max or groups_max for line in nodes)
-    all_records = min(node_records, groups_max) if nodes else groups_max
-    all_slots = max(1, sum(line.capacity for line in nodes))
+    hosts = [model.hosts[line.node] for line in model.view.status.nodes if line.node in model.hosts]
+    node_records = sum(host.copies_max or groups_max for host in hosts)
+    all_records = min(node_records, groups_max) if hosts else groups_max
+    all_slots = max(1, sum(host.capacity for host in hosts))
     return max(1, all_records * quota_slots // all_slots)
 
 
