@@ -496,7 +496,9 @@ def test_encoders_allowance_is_below_its_multiplications(name):
     counter = import_module("torch.utils.flop_counter").FlopCounterMode(display=False)
     with torch.no_grad(), counter:
         model.base_model.get_image_features(**{name: inputs[name] for name in names})
-    multiplications = counter.get_total_flops() / 2
+    # The estimate leaves out attention, which only newer releases of torch count on a CPU.
+    flops = counter.get_flop_counts()["Global"]
+    multiplications = sum(flops[op] for op in flops if "attention" not in str(op)) / 2
     layer_cost = costs.estimate_encoder_cost(model.config, inputs["pixel_values"].numel())
     estimate = (
         layer_cost * model.config.text_config.num_hidden_layers * 6 / costs.MATRICES_PER_LAYER

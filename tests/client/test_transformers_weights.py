@@ -228,7 +228,7 @@ def test_flipped_bit_never_hits_the_old_entry(monkeypatch, is_device, revision, 
         cached = make_prefix_cache(model, cache, revision=revision)
         count_hit(cached)
         raw[place] ^= bit
-        if data.draw(st.booleans(), "a later program"):
+        if data.draw(st.booleans(), label="a later program"):
             cached = make_prefix_cache(model, cache, revision=revision)
         assert count_hit(cached) == 0
         raw[place] ^= bit
