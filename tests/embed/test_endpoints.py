@@ -230,6 +230,7 @@ for module, prefixes in {
 }.items():
     for name in [name for name in vars(module) if name.startswith(prefixes)]:
         delattr(module, name)
+os.process_cpu_count = os.cpu_count  # as `os` defines it without `sched_getaffinity`
 
 def fail_on_linux_feature(event, arguments):
     if event == "ctypes.dlopen" or (event == "open" and str(arguments[0]).startswith("/proc")):
