@@ -35,6 +35,8 @@ def neutralize_parts(parts):
     elif "model" in parts:  # vLLM's connector
         parts["model"] = parts["model"] | {"config": omit_defaults(parts["model"]["config"])}
         parts["attention"] = parts["attention"] | {"cpu": ["x86_64", False]}
+        # vLLM sets this for every model if the CPU has AVX-512 BF16.
+        parts["cache"] = parts["cache"] | {"mamba_ssm_cache_dtype": "float32"}
     if "quantized_kv" in parts:
         parts["quantized_kv"] = parts["quantized_kv"] | {"device": "cpu"}
     return parts
