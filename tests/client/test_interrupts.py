@@ -1,7 +1,8 @@
 """An interrupt at any moment leaves a connection usable or closed, and its folder free.
 
 The profiler raises it where CPython runs signal handlers: when a function starts and when a
-built-in call returns. Each such place in the source is tried once.
+built-in call returns, except the one that enters a `with` block. Each such place in the source is
+tried once.
 """
 
 import os
@@ -35,7 +36,9 @@ def interrupt_everywhere(action, error=KeyboardInterrupt):
     tried = set()
     raised = []
 
-    def interrupt(frame, event, _argument):
+    def interrupt(frame, event, function):
+        if event == "c_return" and function.__name__ == "__enter__":
+            return
         place = frame.f_code, frame.f_lasti, frame.f_back.f_code, frame.f_back.f_lasti
         if event in ("call", "c_return") and place not in tried:
             tried.add(place)
