@@ -328,7 +328,8 @@ def test_directory_revokes_again_what_etcd_has_lost(make_hosts, cli, etcd):
     client = etcd.client("/pinfold/main/0")
     older = client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
     cli(OPERATOR, *REMOVE)
-    stop(directory)
+    directory.kill()  # a confirmed revocation is already on its disk
+    directory.wait()
     # As a snapshot of etcd would leave it.
     deletion = client.make_delete(b"k/revoked/", b"k/revoked0")
     client.run_transaction([], [deletion, client.make_put(ALLOWED, older)])
