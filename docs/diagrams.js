@@ -5,7 +5,7 @@
   const render = mermaid.render;
   mermaid.render = async (...args) => {
     const result = await render(...args);
-    const svg = result.svg.replace(/max-width: ([\d.]+)px;/, (rule, width) => `${rule} min-width: ${width * SCALE_MIN}px;`);
+    const svg = result.svg.replace(/max-width: ?([\d.]+)px/, (rule, width) => `${rule}; min-width: ${width * SCALE_MIN}px`);
     return { ...result, svg };
   };
 })();
