@@ -49,7 +49,7 @@ def check_source(source: str, report: Report) -> str:
     result, or "ERROR". `text` is the transcript, or the error with its place in the code.
     """
     Path(FILE).write_text(source, encoding="utf-8")
-    linecache.clearcache()  # an edit may keep the file's size and time
+    linecache.cache.pop(FILE, None)  # an edit may keep the file's size and time
     command = ""
     with (
         redirect_stdout(_ReportedStream("stdout", report)),
