@@ -65,6 +65,7 @@ def test_shipped_mutants_without_a_world_name_a_killer() -> None:
     assert {name for name, each in SHIPPED.items() if each.family == "loop"} <= set(load_edits())
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # as pytest's workers are
 def test_forked_jobs_report_results_errors_and_timeouts() -> None:
     def spin_forever(send: SendMessage) -> None:
         send("begun")
