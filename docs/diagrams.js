@@ -1,7 +1,7 @@
 // Mermaid shrinks a diagram to the width of the text, however small its labels become. This sets a limit, beyond which the diagram
 // scrolls sideways (site.css). The theme hides each diagram in a closed shadow root, so a style sheet cannot do this.
 (() => {
-  const SCALE_MIN = 0.8;
+  const SCALE_MIN = 0.9; // of labels that have 14 px
   const render = mermaid.render;
   mermaid.render = async (...args) => {
     const result = await render(...args);
