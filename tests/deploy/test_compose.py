@@ -8,6 +8,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -105,6 +106,9 @@ class ComposeHost:
             ) as response:
                 found: list[dict[str, Any]] = json.load(response)["data"]["result"]
                 return found
+        except urllib.error.HTTPError as error:
+            error.close()
+            return []
         except OSError:
             return []
 
