@@ -38,6 +38,7 @@ from tests.support.directory_harness import (
     N2,
     N3,
     OTHER_MANIFEST,
+    STORE,
     DirectoryHarness,
     group_id_of,
     make_spec,
@@ -568,6 +569,18 @@ def test_put_of_existing_group_routes_to_its_node_unless_the_disk_fails(pin: boo
     holds = set(d.state.holds)
     assert d.execute(Create(A, N2, pin=pin)).refusal.reason == "Unreadable"
     assert set(d.state.holds) == holds
+
+
+def test_put_waits_for_a_move_that_has_lost_its_shared_store() -> None:
+    d = StagedDirectory(stores=1, backoff_ms=0)
+    group = d.add("a")
+    d.move_and_commit("a", STORE)
+    d.execute(commands.Move(group, N2))
+    index = [copy.store for copy in d.state.copies[group]].index(True)
+    d.change_copy("a", index, absent=True)
+    joined = d.execute(Create(A))
+    assert isinstance(joined, Joined)
+    assert joined.copy in [copy.id for copy in d.state.copies[group] if copy.node == N2]
 
 
 @pytest.mark.parametrize(("limit", "keeps_parent"), [(1, True), (2, False)])
