@@ -68,6 +68,7 @@ def test_directory_refuses_a_default_below_its_stores_contents(tmp_path, metadat
 def test_local_cluster_sets_a_stores_capacity_only_if_it_has_been_chosen(tmp_path):
     def write_settings(options):
         cluster = LocalCluster(options)
+        cluster.data = tmp_path
         cluster._write_config("")
         return load(file=cluster.config_file).settings
 
