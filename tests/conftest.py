@@ -1,5 +1,6 @@
 """Shared test configuration: Hypothesis profiles, command-line options, suites and fixtures."""
 
+import gc
 import os
 import sys
 from collections.abc import Generator, Iterator
@@ -144,6 +145,16 @@ def restore_switch_interval() -> Iterator[None]:
     interval_s = sys.getswitchinterval()
     yield
     sys.setswitchinterval(interval_s)
+
+
+@pytest.fixture(autouse=True)
+def unfreeze_objects() -> Iterator[None]:
+    """Servers and the mutant runner call `gc.freeze`, which hides objects from `get_referrers`.
+
+    Hypothesis would then warn in a worker's first property test.
+    """
+    yield
+    gc.unfreeze()
 
 
 @pytest.fixture
