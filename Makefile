@@ -220,10 +220,11 @@ torch: $(STAMP)
 
 ## Also install transformers, PEFT, bitsandbytes, Pillow and two models (790 MB)
 # PEFT depends on torch, so without this check pip could fetch the CUDA build.
+# The hub's client fails if the environment sets its timeout above 24 days.
 transformers: torch
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
 	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0 pillow==13.1.0
-	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
+	HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_ETAG_TIMEOUT=300 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
 	[get(f'HuggingFaceTB/{name}-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors']) for name in ('SmolLM2-135M', 'SmolVLM-256M')]"
 
 ## Test real inference engines in a separate environment (4 GB)
