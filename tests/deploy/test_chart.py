@@ -308,6 +308,34 @@ def test_api_server_installs_and_upgrades_the_chart(tmp_path):
             wait_for_pods("plain", directory=directories, node=3)
 
 
+@pytest.mark.slow
+@pytest.mark.processes
+@needs_programs("etcd", "openssl", "kubectl", "kube-apiserver", "kube-controller-manager")
+def test_upgrade_that_omits_the_ssd_size_does_not_shrink_it(tmp_path):
+    layouts = {
+        "ephemeral": "nodes.persistent=false",
+        "persistent": "nodes.persistent=true",
+        "per-host": "nodes.shareWith=chat,nodes.hostPath=/mnt/kv",
+    }
+    with run_control_plane(tmp_path) as run:
+
+        def deploy(release, *flags):
+            """Return the size of the SSD tier and the memory limit."""
+            layout = f"--set={layouts[release]}"
+            run("helm", "upgrade", "--install", release, CHART[1], layout, *flags)
+            kind = "daemonset" if release == "per-host" else "statefulset"
+            workload = run("kubectl", "get", kind, f"{release}-pinfold-c1-node", "-ojson").stdout
+            pod = json.loads(workload)["spec"]["template"]
+            limits = pod["spec"]["containers"][0]["resources"]["limits"]
+            return read_settings(pod).node.ssd_bytes, limits["memory"]
+
+        for release in layouts:
+            assert deploy(release, "--set=nodes.ssd=2TiB") == (2 * 2**40, "9Gi")
+            assert deploy(release) == (2 * 2**40, "9Gi")
+            assert deploy(release, "--set=nodes.ssd=10GiB") == (10 * 2**30, "6Gi")
+            assert deploy(release) == (50 * 2**30, "6Gi")
+
+
 class ChartPod:
     """A pod with its own folder and loopback address. `secrets` holds one folder per Secret."""
 

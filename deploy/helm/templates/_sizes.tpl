@@ -13,17 +13,34 @@
 {{/* Bytes as a quantity, rounded up to whole GiB. */}}
 {{- define "pinfold.gibibytes" }}{{ div (add . 1073741823) 1073741824 }}Gi{{ end }}
 
+{{/* The SSD tier's size for `auto`: the default, or the larger size of the installed nodes. Takes their workload. */}}
+{{- define "pinfold.autoSsd" -}}
+{{- $size := "50GiB" }}
+{{- range dig "spec" "template" "spec" "containers" list . }}
+  {{- range .env }}
+    {{- if and (eq .name "PINFOLD_NODE_SSD") .value }}
+      {{- $installedBytes := include "pinfold.bytes" (list .name .value) | int64 }}
+      {{- $defaultBytes := include "pinfold.bytes" (list "nodes.ssd" $size) | int64 }}
+      {{- if gt $installedBytes $defaultBytes }}{{ $size = .value }}{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $size }}
+{{- end }}
+
 {{/* Replace each `auto` in a cell's `nodes`, and refuse limits below the tiers. Takes the root and the cell. */}}
 {{- define "pinfold.sizeNodes" -}}
 {{- $root := index . 0 }}{{ $cell := index . 1 }}{{ $nodes := $cell.nodes }}{{ $settings := $root.Values.settings | default dict }}
+{{- $workloadKind := ternary "DaemonSet" "StatefulSet" $nodes.perHost }}
+{{- $workload := lookup "apps/v1" $workloadKind $root.Release.Namespace (printf "%s-node" $cell.prefix) }}
+{{- /* Helm forgets the values that an upgrade does not repeat, and a smaller tier would evict. */}}
+{{- if eq (toString $nodes.ssd) "auto" }}{{ $_ := set $nodes "ssd" (include "pinfold.autoSsd" $workload) }}{{ end }}
 {{- $dram := include "pinfold.bytes" (list "nodes.dram" (dig "node.dram" $nodes.dram $settings)) | int64 }}
 {{- $ssd := include "pinfold.bytes" (list "nodes.ssd" (dig "node.ssd" $nodes.ssd $settings)) | int64 }}
 
 {{- /* A claim template cannot change, and the operator may have expanded its claims. */}}
 {{- $installed := list }}
-{{- if $nodes.persistent }}
-  {{- $installed = lookup "apps/v1" "StatefulSet" $root.Release.Namespace (printf "%s-node" $cell.prefix) | dig "spec" "volumeClaimTemplates" list }}
-{{- end }}
+{{- if $nodes.persistent }}{{ $installed = dig "spec" "volumeClaimTemplates" list $workload }}{{ end }}
 {{- if eq $nodes.storage "auto" }}
   {{- /* 55Gi is the claim of earlier charts, which a renderer without cluster access must keep. */}}
   {{- $least := ternary 59055800320 1 (not (empty $nodes.persistent)) }}
