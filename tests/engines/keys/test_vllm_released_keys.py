@@ -26,7 +26,7 @@ pytestmark = require_engine("vllm")
 TIER = {"type": "PinfoldTier", "module_path": "pinfold.engines.vllm"}
 LLAMA_4 = {"kv_cache_memory_bytes": 200 << 20} | MULTIPROCESS
 RELEASED_FORMAT = {"chunk_format": 2}
-"""With vLLM 0.32, the releases could misplace chunks, so the adapter has left this format."""
+"""With vLLM 0.32, releases up to 0.11 could misplace chunks, so the adapter left this format."""
 
 
 class Case(NamedTuple):
@@ -90,14 +90,15 @@ def store_prompt(case, endpoint, folder, replaced_parts):
     return list_stored_keys(endpoint)
 
 
-@pytest.fixture
-def recorded(record):
+def open_recorded_keys(record):
     return RecordedKeys("vllm", metadata.version("vllm"), record=record)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=CASES[name].marks) for name in CASES])
-def test_keys_equal_the_released_ones_unless_those_may_be_wrong(recorded, cluster, tmp_path, name):
+def test_keys_equal_the_released_ones_unless_those_may_be_wrong(record, cluster, tmp_path, name):
     case = CASES[name]
+    # With vLLM 0.32, these are not the keys that this release stores.
+    recorded = open_recorded_keys(record and not is_vllm_0_32())
     keys = store_prompt(case, cluster.endpoint, tmp_path, RELEASED_FORMAT if is_vllm_0_32() else {})
     recorded.check(
         name, keys, cold=case.cold, redundant=case.redundant, depends_on_host=case.depends_on_host
@@ -107,10 +108,12 @@ def test_keys_equal_the_released_ones_unless_those_may_be_wrong(recorded, cluste
 @pytest.mark.parametrize(
     "name", ["plain", pytest.param("secondary tier with a revision", marks=SLOW)]
 )
-def test_vllm_0_32_misses_chunks_of_the_released_format(recorded, cluster, tmp_path, name):
+def test_vllm_0_32_misses_chunks_of_the_released_format(record, cluster, tmp_path, name):
     if not is_vllm_0_32():
         pytest.skip("later versions have kept the format")
+    recorded = open_recorded_keys(record)
     keys = store_prompt(CASES[name], cluster.endpoint, tmp_path, {})
     released_keys = recorded.read()[name]["0.11"]
     assert len(keys) == len(released_keys)
     assert not set(keys) & set(released_keys)
+    recorded.check(f"{name}, in format 3", keys)
