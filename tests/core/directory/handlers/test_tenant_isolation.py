@@ -10,8 +10,16 @@ from pinfold.core import commands as commands
 from pinfold.core.answers import Created, Explained, Refused, SessionOpened, SessionTaken
 from pinfold.core.events import ForTenant
 from pinfold.core.evolve import evolve
-from pinfold.core.ids import NO_COPY, GroupId, Peer, SessionId
-from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
+from pinfold.core.ids import NO_COPY, GroupId, Peer, SessionId, group_id
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
 
 TENANT_CLIENT = Peer("client/stranger")
 OWNER_TENANT = "t"
@@ -149,6 +157,56 @@ def test_filtered_list_does_not_reveal_another_tenants_name(world: TwoTenants, f
 
     assert len(list_groups(OWNER_TENANT, "B0").groups) == 1
     assert list_groups("x", "B0") == list_groups("x", "unused")
+
+
+def put_as_tenant(world: DirectoryHarness, tenant: str, name: str) -> GroupId:
+    spec = make_spec(name)
+    key = evolve(spec.key, tenant=tenant)
+    spec = evolve(spec, key=key, group=group_id(key))
+    created = world.execute(commands.Create(spec, N1))
+    world.report_write_verified(created.copy, MANIFEST)
+    world.execute(commands.Unpin(created.hold))
+    return spec.group
+
+
+def list_pages(world: DirectoryHarness, tenant: str, **options: Any) -> list[Any]:
+    """Return the group IDs, `more` and the cursor of each page."""
+    pages = []
+    after = GroupId(b"")
+    while not pages or pages[-1][1]:
+        query = commands.ListGroups(TENANT_CLIENT, "q", after, **options)
+        page = world.step(ForTenant(tenant, query)).reply[0].message.answer
+        pages.append(([line.group for line in page.groups], page.more, page.last))
+        after = page.last
+    return pages
+
+
+@pytest.mark.parametrize("options", [{}, {"limit": 1}, {"model": "other"}, {"node": N1}])
+@pytest.mark.parametrize("own_count", [0, 1, 5])
+def test_pages_do_not_depend_on_other_tenants_groups(own_count: int, options: Any) -> None:
+    world = DirectoryHarness(list_look_max=2)
+    own = [put_as_tenant(world, "x", f"own{number}") for number in range(own_count)]
+    alone = list_pages(world, "x", **options)
+    listed = [group for groups, _, _ in alone for group in groups]
+    assert listed == ([] if "model" in options else sorted(own))
+
+    for number in range(20):
+        world.put(f"other{number}")
+    assert list_pages(world, "x", **options) == alone
+
+    world.restart()
+    assert list_pages(world, "x", **options) == alone
+
+
+def test_tenant_without_groups_takes_no_memory_for_listings() -> None:
+    world = DirectoryHarness()
+    world.put("A")
+    group = put_as_tenant(world, "x", "own")
+    world.execute(commands.Evict(group))
+    world.report_freed(world.state.copies[group][0].id)
+    world.advance(60_000)
+    assert list_pages(world, "x") == [([], False, b"")]
+    assert list(world.state.tenant_groups) == [OWNER_TENANT]
 
 
 def test_session_names_are_scoped_to_tenant(world: TwoTenants) -> None:
