@@ -21,7 +21,12 @@ EXTRAS: Final = {
 }
 """The extra that installs each library, by import name. The `server` extra includes them all."""
 
-NON_SERVER_EXTRAS: Final = {"textual": "top", "coverage": "coverage", "transitions": "cli"}
+NON_SERVER_EXTRAS: Final = {
+    "textual": "top",
+    "coverage": "coverage",
+    "tomlkit": "cli",
+    "transitions": "cli",
+}
 """The extra that installs each library that servers do not need."""
 
 

@@ -31,9 +31,10 @@ from pinfold.core.reports import Leftover
 from pinfold.loops.roles import NODE, select_keys
 from pinfold.settings import Settings, etcd
 from pinfold.settings.cells import Cells, format_cells
+from pinfold.settings.editing import format_edited_file
 from pinfold.settings.keys import key_file_path, write_atomically
 from pinfold.settings.site import CELL_PATTERN, CELLS_NAME, map_nodes_to_cells
-from pinfold.settings.sources import CONFIG_NAME, ConfigError, format_toml, load
+from pinfold.settings.sources import CONFIG_NAME, ConfigError, load
 from pinfold.settings.stores import open_shared_store
 
 BATCH: Final = 1_000
@@ -239,13 +240,14 @@ def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
     members = map_nodes_to_cells(values["site.nodes"])
     if not (roles := [f"node:{node}" for node in members if members[node] == cell]):
         return
-    for role in roles:
-        revoke_keys(cli, role)
-        key_file_path(folder, role).unlink(missing_ok=True)
     values["site.nodes"] = [
         f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell
     ]
-    write_atomically(file, format_toml(values))
+    edited_text = format_edited_file(file, values)
+    for role in roles:
+        revoke_keys(cli, role)
+        key_file_path(folder, role).unlink(missing_ok=True)
+    write_atomically(file, edited_text)
 
 
 COMMANDS = (run_remove_cell_command,)

@@ -31,6 +31,7 @@ from pinfold.settings.cells import (
     split_endpoints,
 )
 from pinfold.settings.dedicated import list_tenants
+from pinfold.settings.editing import format_edited_file
 from pinfold.settings.keys import (
     ALLOWLIST_NAME,
     key_file_path,
@@ -113,6 +114,11 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         etcd.check_etcd_may_hold_allowlist(config.settings)
     elif any(len(set(map(strip_public_key, each))) > 1 for each in cells.values()):
         raise ConfigError("a cell with standbys needs etcd: pass --etcd URL,...")
+    edited_text = ""
+    if not is_new and format_toml(values) != format_toml(
+        collect_site_settings(load(file=file), str(file))
+    ):
+        edited_text = format_edited_file(file, values)  # may fail, so it precedes the first change
     if previous and cells.keys() - previous:
         _save_limits(cli, folder, previous)
     _create_folder(folder)
@@ -130,10 +136,10 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
         cells[name] = tuple(dict.fromkeys([each for each in addresses if "#" in each] + current))
     write_atomically(folder / CELLS_NAME, format_cells(cells))
     write_atomically(folder / "directory.pub", public)
-    if is_new or format_toml(values) != format_toml(
-        collect_site_settings(load(file=file), str(file))
-    ):
+    if is_new:
         write_atomically(file, format_toml(values))
+    elif edited_text:
+        write_atomically(file, edited_text)
     warn_about_excluded_tenants(cli, folder, allowed)
     if not is_new and (added := [each for each in created if each.stem != DIRECTORY]):
         publish_new_keys(CliContext(file=str(file)), added)

@@ -58,6 +58,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "sglang": {"pinfold"},
     "rich": {"pinfold"},
     "textual": {"pinfold"},
+    "tomlkit": {"pinfold"},
     "torch": {"backends", "pinfold"},  # pinfold/ needs torch only for SGLang, which installs it
     "transformers": {"pinfold"},
     "transitions": {"pinfold"},

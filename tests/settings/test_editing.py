@@ -1,0 +1,89 @@
+"""Commands that change `pinfold.toml` keep the text that a user has added to it."""
+
+import sys
+
+import pytest
+
+from pinfold.processes.probe import find_free_port
+from pinfold.settings.editing import format_edited_file
+from pinfold.settings.sources import load
+from tests.support.live_folders import read_files
+from tests.support.processes import make_cli_runner
+
+
+@pytest.fixture
+def cli(capfd):
+    return make_cli_runner(capfd)
+
+
+@pytest.fixture
+def file(cli, tmp_path):
+    """The settings of a site of two cells, with comments."""
+    endpoints = ",".join(f"{cell}=127.0.0.1:{find_free_port()}" for cell in "ab")
+    cli("site", str(tmp_path), f"--endpoints={endpoints}", "--nodes=a/n1,b/n2", "--dram=1GiB")
+    file = tmp_path / "pinfold.toml"
+    text = file.read_text().replace('dram = "1GiB"', '# Größe\ndram = "1GiB"  # half of a host')
+    file.write_text(f'# Rack 4\n{text}\n[client]\n# backoff = "1s"\n', encoding="utf-8")
+    return file
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_site_changes_only_the_given_values(cli, file, encoding, newline):
+    before = file.read_text(encoding="utf-8")
+    file.write_text(before, encoding=encoding, newline=newline)
+    cli("site", str(file.parent), "--dram=2GiB", "--nodes=a/n3")
+    expected = before.replace('"1GiB"', '"2GiB"').replace('"b/n2"', '"b/n2", "a/n3"')
+    assert file.read_text(encoding="utf-8") == expected
+
+
+def test_remove_cell_removes_only_its_nodes(cli, file):
+    before = file.read_text(encoding="utf-8")
+    cli(f"--config={file}", "remove-cell", "b", code=1)  # no directory confirms the revocation
+    assert file.read_text(encoding="utf-8") == before.replace(', "b/n2"', "")
+
+
+def test_site_without_tomlkit_changes_nothing(cli, file, monkeypatch):
+    before = read_files(file.parent)
+    monkeypatch.setitem(sys.modules, "tomlkit", None)
+    assert "pip install '.[cli]'" in cli("site", str(file.parent), "--nodes=a/n3", code=2).err
+    assert read_files(file.parent) == before
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# mine\n",
+        '[node]\ndram = "1GiB"  # mine',
+        '[Node]\n# mine\nDRAM = "1GiB"\nstop-limit = "1h"\n',
+        '[node]\ndram = "1GiB"\n# mine\n[NODE]\nworkers = 3\n',
+        'node.dram = "1GiB"  # mine\ndirectory.placement = "cost"\nnode.workers = 3\n',
+        'node = {dram = "1GiB"}  # mine\n',
+        'node = {\n  dram = "1GiB",  # mine\n}\n',
+        "[node]\n# mine\ngroup_slots = 64\n[client]\noptimistic_reads = true\n",
+        '[stores.Big]\npath = "/a"  # mine\n[node]\nworkers = 3\n[stores.big]\npath = "/b"\n',
+        '[stores]\n"a.b" = {path = "/a"}  # mine\n',
+    ],
+)
+def test_edited_file_has_the_new_values_in_any_spelling(tmp_path, text):
+    file = tmp_path / "pinfold.toml"
+    file.write_text(text)
+    flags = {
+        "node.dram": "2GiB",
+        "node.ssd": "9GiB",
+        "directory.groups_max": "5000",
+        "stores": "new=/c,1GiB",
+    }
+    wanted = load(flags, {}, file).explicit_values
+    edited = format_edited_file(file, wanted)
+    file.write_text(edited)
+    assert load(file=file).explicit_values == wanted
+    assert edited.count("# mine") == 1
+    assert "optimistic_reads" not in edited
+
+
+def test_unchanged_value_keeps_its_layout(tmp_path):
+    file = tmp_path / "pinfold.toml"
+    text = "[directory]\nquotas = [\n  'chat=1GiB',  # until May\n]\n"
+    file.write_text(text)
+    assert format_edited_file(file, load(file=file).explicit_values) == text
