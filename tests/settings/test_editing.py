@@ -37,10 +37,18 @@ def test_site_changes_only_the_given_values(cli, file, encoding, newline):
     assert file.read_text(encoding="utf-8") == expected
 
 
+def test_site_leaves_the_file_alone_if_no_setting_changes(cli, file):
+    file.write_text(file.read_text(encoding="utf-8"), encoding="utf-16")
+    before = file.read_bytes()
+    cli("site", str(file.parent), "--tenants=chat")
+    assert file.read_bytes() == before
+
+
 def test_remove_cell_removes_only_its_nodes(cli, file):
     before = file.read_text(encoding="utf-8")
     cli(f"--config={file}", "remove-cell", "b", code=1)  # no directory confirms the revocation
     assert file.read_text(encoding="utf-8") == before.replace(', "b/n2"', "")
+    assert [key.name for key in file.parent.glob("node*.key")] == ["node-n1.key"]
 
 
 def test_site_without_tomlkit_changes_nothing(cli, file, monkeypatch):
