@@ -31,6 +31,32 @@ def _edit_table(table: MutableMapping[str, Any], wanted: Mapping[str, Any]) -> N
             _edit_table(present, wanted.get(name, {}))  # an empty section may have comments
         elif name not in wanted:
             del table[spelling]
+        elif isinstance(present, list):
+            _edit_list(present, wanted[name])
         elif present != wanted[name]:
             table[spelling] = wanted[name]
-    table.update(missing)
+    _add_settings(table, missing)
+
+
+def _edit_list(items: list[str], wanted: list[str]) -> None:
+    """Change a list in place, because its items may have comments."""
+    for position in reversed(range(len(items))):
+        if items[position] not in wanted:
+            del items[position]
+    for position, item in enumerate(wanted):
+        if items[position : position + 1] != [item]:
+            items.insert(position, item)
+    while len(items) > len(wanted):
+        items.pop()
+
+
+def _add_settings(table: MutableMapping[str, Any], settings: Mapping[str, Any]) -> None:
+    """Add to a table above its last comments, which may introduce the next section."""
+    from tomlkit.items import Table
+
+    lines = table.value.body if isinstance(table, Table) else []
+    last_comments = []
+    while lines and lines[-1][0] is None:  # the line has no key
+        last_comments.append(lines.pop())
+    table.update(settings)
+    lines.extend(reversed(last_comments))

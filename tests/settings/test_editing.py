@@ -1,6 +1,7 @@
 """Commands that change `pinfold.toml` keep the text that a user has added to it."""
 
 import sys
+import tomllib
 
 import pytest
 
@@ -95,3 +96,41 @@ def test_unchanged_value_keeps_its_layout(tmp_path):
     text = "[directory]\nquotas = [\n  'chat=1GiB',  # until May\n]\n"
     file.write_text(text)
     assert format_edited_file(file, load(file=file).explicit_values) == text
+
+
+def edit(tmp_path, text, flags):
+    file = tmp_path / "pinfold.toml"
+    file.write_text(text)
+    wanted = load(flags, {}, file).explicit_values
+    file.write_text(format_edited_file(file, wanted))
+    assert load(file=file).explicit_values == wanted
+    return file.read_text()
+
+
+@pytest.mark.parametrize("tenants", ["abc", "cab", "acb", "a", "b", "ca", ""])
+def test_changed_list_keeps_the_comments_of_its_remaining_items(tmp_path, tenants):
+    text = """[directory]
+quotas = [
+  # rack 1
+  "a=1GiB",  # about a
+  # "z=1GiB",
+  "b=1GiB",  # about b
+]  # after
+"""
+    quotas = ",".join(f"{tenant}=1GiB" for tenant in tenants)
+    edited = edit(tmp_path, text, {"directory.quotas": quotas})
+    kept = ["# rack 1", '# "z=1GiB",', "# after"]
+    kept += [f'"{tenant}=1GiB",  # about {tenant}' for tenant in "ab" if tenant in tenants]
+    assert [comment for comment in kept if comment not in edited] == []
+
+
+def test_list_takes_a_new_order(tmp_path):
+    text = '[directory]\nquotas = ["a=1GiB", "b=1GiB"]\n'
+    edited = edit(tmp_path, text, {"directory.quotas": "b=1GiB,a=1GiB"})
+    assert tomllib.loads(edited) == {"directory": {"quotas": ["b=1GiB", "a=1GiB"]}}
+
+
+def test_new_setting_does_not_separate_a_comment_from_the_next_section(tmp_path):
+    text = '[node]\nworkers = 3\n\n# about\n# the log\n[logging]\nlevel = "info"\n'
+    edited = edit(tmp_path, text, {"node.ssd": "9GiB"})
+    assert edited == text.replace("= 3\n", '= 3\nssd = "9GiB"\n')
