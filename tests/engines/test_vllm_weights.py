@@ -307,8 +307,8 @@ def check_update_during_a_request(cluster, model, trained, patches):
 @pytest.mark.parametrize(
     "mutant",
     [
-        "weight_tracker.WeightTracker.record_update",
-        "weight_tracker.WeightTracker.record_computation",
+        "identity.weight_tracker.WeightTracker.record_update",
+        "identity.weight_tracker.WeightTracker.record_computation",
         "vllm.fences.finish_pending_stores",
         "vllm.catalog.Catalog.mark_requests_stale",
     ],
