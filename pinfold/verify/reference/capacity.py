@@ -11,7 +11,7 @@ from pinfold.core.commands import Spec
 from pinfold.core.ids import INCOMING, REPLICA, RETIRING, SLOT_BYTES, NodeName
 from pinfold.core.limits import limits_of
 from pinfold.core.reports import Part
-from pinfold.verify.reference.state import ModelState
+from pinfold.verify.reference.state import Host, ModelState
 from pinfold.verify.reference.view import View
 
 FULL: Final = 1_000
@@ -20,6 +20,7 @@ SPILL_LOW_WATERMARK: Final = 850
 """The low watermark of a cluster that spills, unless its setting is lower."""
 LOAD_SHARE: Final = 250
 """The share of a node that loads from a shared store may evict at once."""
+_HOST_WITHOUT_SETTINGS: Final = Host(group_slots=0, copies_max=0, stores=(), seen_at=0)
 
 
 class Intake(Enum):
@@ -123,7 +124,12 @@ def _find_quota_copies(model: ModelState, tenant: str, quota_slots: int) -> int:
     if records := limits_of(model.limits, tenant).records:
         return records
     groups_max: int = model.settings.groups_max
-    hosts = [model.hosts[line.node] for line in model.view.status.nodes if line.node in model.hosts]
+    # A drain of a node that is already gone lists it again, without its settings.
+    hosts = [
+        model.hosts[line.node] if line.capacity else _HOST_WITHOUT_SETTINGS
+        for line in model.view.status.nodes
+        if line.node in model.hosts
+    ]
     node_records = sum(host.copies_max or groups_max for host in hosts)
     all_records = min(node_records, groups_max) if hosts else groups_max
     all_slots = max(1, sum(host.capacity for host in hosts))
