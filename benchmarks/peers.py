@@ -166,8 +166,7 @@ def start_mooncake_servers(capacity: int, *flags: str) -> Iterator[tuple[int, in
     """Start Mooncake's master and a storage process. Yield the master's port and both PIDs."""
     if find_spec("mooncake") is None:
         raise NotInstalledError(
-            "Mooncake is missing: apt install libibverbs1 libnuma1, pip install "
-            "mooncake-transfer-engine-non-cuda"
+            "Mooncake is missing. It has no build for Python 3.15: see docs/performance.md#method"
         )
     port = find_free_port()
     arguments = (
