@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from html import escape
 from math import log2
@@ -19,13 +18,11 @@ AXIS = 470
 PIXELS_PER_DOUBLING = 52
 GAIN = "#2563eb"
 LOSS = "#c2410c"
-UNDECIDED = "#64748b"
 NOTE = "#475569"
 NOTES = (
     "Virtual machines with 2 CPU cores and no GPU; TCP is loopback. Log scale; higher is better.",
     "First token: vLLM with SmolLM2-135M and 1,030 tokens. Cached tokens: a tiny random model.",
     "Loads are timed alone. Mixed work is lookups, loads and stores on a full cache, at 80% hits.",
-    "The gray bar spans the results of two such machines, which disagree on whether pinfold leads.",
 )
 
 
@@ -36,21 +33,18 @@ class Bar(NamedTuple):
     marker: str
     row: str
     column: str
-    second_host: str = ""
-    """A pattern whose group is the ratio on a second host, if the page gives one."""
 
 
 REDIS = "**Throughput relative to Redis"
 LOADS = "Loads alone"
 MIXED = "Mixed, 80% hits"
-SECOND_HOST = r"2 MiB loads over plain TCP reached only (\d\.\d+)"
 BARS = (
     Bar("First token, against recomputing", "| Source of the KV", "pinfold, same host", "Speedup"),
     Bar("Cached tokens of two engines, against vLLM's offloading", "| Engines", "2", "Ratio"),
     Bar("Cached tokens of one engine, against the same", "| Engines", "1", "Ratio"),
     Bar("2 MiB loads on one host, against Redis", REDIS, "Same host, 2 MiB", LOADS),
     Bar("2 MiB mixed work on one host, against Redis", REDIS, "Same host, 2 MiB", MIXED),
-    Bar("2 MiB loads over TCP, against Redis", REDIS, "Plain TCP, 2 MiB", LOADS, SECOND_HOST),
+    Bar("2 MiB loads over TCP, against Redis", REDIS, "Plain TCP, 2 MiB", LOADS),
     Bar("2 MiB mixed work over TCP, against Redis", REDIS, "Plain TCP, 2 MiB", MIXED),
     Bar("256 KiB mixed work over TCP, against Redis", REDIS, "Plain TCP, 256 KiB", MIXED),
 )
@@ -66,30 +60,19 @@ def read_table(page: str, marker: str) -> dict[str, dict[str, str]]:
     return {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
 
 
-def read_ratios(page: str, bar: Bar) -> list[str]:
-    """Return the bar's ratio on each host, as the page prints it, in ascending order."""
-    ratios = [read_table(page, bar.marker)[bar.row][bar.column].split()[0]]
-    if bar.second_host:
-        match = re.search(bar.second_host, page)
-        if match is None:
-            raise ValueError(f"{PAGE.name} no longer matches {bar.second_host!r}: update BARS")
-        ratios.append(match[1])
-    return sorted(ratios, key=float)
-
-
 def draw_bars(page: str) -> Iterator[str]:
     for row, bar in enumerate(BARS, 2):
-        ratios = read_ratios(page, bar)
-        left = min(0, log2(float(ratios[0])) * PIXELS_PER_DOUBLING)
-        right = max(0, log2(float(ratios[-1])) * PIXELS_PER_DOUBLING)
-        color = UNDECIDED if left < 0 < right else LOSS if left < 0 else GAIN
-        text = " to ".join(f"{ratio}&#215;" for ratio in ratios)
+        ratio = read_table(page, bar.marker)[bar.row][bar.column].split()[0]
+        length = log2(float(ratio)) * PIXELS_PER_DOUBLING
+        left = min(0, length)
+        right = max(0, length)
+        color = LOSS if length < 0 else GAIN
         y = row * ROW_HEIGHT + 4
         yield (
             f'<text x="{MARGIN}" y="{y}">{escape(bar.label)}</text>'
             f'<rect x="{AXIS + left:.1f}" y="{y - 13}" width="{right - left:.1f}" '
             f'height="16" fill="{color}"/>'
-            f'<text x="{AXIS + right + 6:.1f}" y="{y}" fill="{color}">{text}</text>'
+            f'<text x="{AXIS + right + 6:.1f}" y="{y}" fill="{color}">{ratio}&#215;</text>'
         )
     yield f'<path d="M{AXIS} {ROW_HEIGHT + 12}v{len(BARS) * ROW_HEIGHT}" stroke="#0f172a"/>'
 

@@ -94,8 +94,8 @@ def test_plot_shows_the_published_results():
         re.findall(r"(\d\.\d+) \(", re.search(rf"\| {row} +\|.*", page)[0])
         for row in ("Same host, 2 MiB", "Plain TCP, 2 MiB", "Plain TCP, 256 KiB")
     )
-    second_host = re.search(r"([\d.]+) of Redis's rate", page)[1]
     shown = re.findall(r"([\d.]+)&#215;", plot)
-    assert shown[-6:] == [*host[:2], second_host, *remote[:2], small[1]]
-    assert f'fill="{readme_plot.UNDECIDED}">{second_host}&#215; to ' in plot
+    assert shown[-5:] == [*host[:2], *remote[:2], small[1]]
+    assert f'fill="{readme_plot.LOSS}">{small[1]}&#215;' in plot
+    assert f'fill="{readme_plot.GAIN}">{host[0]}&#215;' in plot
     assert min(map(float, shown)) < 1, "the plot must show a case that pinfold loses"
