@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from pinfold.settings.schema import normalize_name
-from pinfold.settings.sources import format_toml
+from pinfold.settings.sources import ConfigError, format_toml
 from pinfold.system.text_files import read_text
 
 
@@ -18,7 +19,14 @@ def format_edited_file(file: Path, values: Mapping[str, Any]) -> str:
 
     document = tomlkit.parse(read_text(file))
     _edit_table(document, tomllib.loads(format_toml(values)))
-    return tomlkit.dumps(document)
+    text = tomlkit.dumps(document)
+    # tomlkit writes invalid TOML for some layouts, such as a list whose lines start with commas.
+    with suppress(tomllib.TOMLDecodeError):
+        if tomllib.loads(text) == document.unwrap():
+            return text
+    raise ConfigError(
+        f"cannot edit {file} in its present layout: put each list on one line, and try again"
+    )
 
 
 def _edit_table(table: MutableMapping[str, Any], wanted: Mapping[str, Any]) -> None:

@@ -134,3 +134,15 @@ def test_new_setting_does_not_separate_a_comment_from_the_next_section(tmp_path)
     text = '[node]\nworkers = 3\n\n# about\n# the log\n[logging]\nlevel = "info"\n'
     edited = edit(tmp_path, text, {"node.ssd": "9GiB"})
     assert edited == text.replace("= 3\n", '= 3\nssd = "9GiB"\n')
+
+
+def test_site_refuses_a_layout_that_an_edit_would_break(cli, file):
+    text = file.read_text(encoding="utf-8")
+    commas_first = '[\n"a/n1" # one\n, "b/n2" # two\n]'
+    file.write_text(text.replace('["a/n1", "b/n2"]', commas_first), encoding="utf-8")
+    with file.open("a") as stream:
+        stream.write('[directory]\nquotas = [\n"c=1GiB" # one\n, "a=1GiB" # two\n]\n')
+    before = read_files(file.parent)
+    change = "--nodes=a/n3", "--set=directory.quotas=a=1GiB,c=1GiB,d=1GiB"
+    assert "put each list on one line" in cli("site", str(file.parent), *change, code=2).err
+    assert read_files(file.parent) == before
