@@ -1,18 +1,48 @@
-"""The device-to-device path between a caller's tensors and an HBM tier in the same process."""
+"""What puts and reads know of devices without importing torch: an HBM tier in the same process,
+and the blocks of the device path (`backends/device/`).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import define
 
 from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums, fastest_checksum_name
-from pinfold.client.buffers import make_source_blocks, to_host_buffers
+from pinfold.client.buffers import Buffer, ReadTarget, make_source_blocks, to_host_buffers
 from pinfold.core.ids import GroupId, Layout, NodeName, Peer, Tier
 
 if TYPE_CHECKING:
+    from pinfold.backends.device.segments import Segments
     from pinfold.backends.tiers.hbm import HbmTier
+
+DEVICE_PATH_BYTES_MIN: Final = 4 * 2**20
+"""For a smaller call, copying and hashing on the host takes no longer than launching kernels."""
+
+
+class DeviceTarget(ReadTarget):
+    """Device memory that is given by its addresses. Only the device path can fill it."""
+
+    is_on_device = True
+
+    def __init__(self, device: Any, segments: Segments) -> None:
+        super().__init__((), None)
+        self.device = device
+        self.segments = segments
+
+    def describe_size_mismatch(self, sizes: Sequence[int]) -> str:
+        if sum(sizes) == self.segments.size_bytes:
+            return ""
+        return f"the group has {sum(sizes)} bytes, but its target has {self.segments.size_bytes}"
+
+
+class HashedBlocks(list[Buffer]):
+    """The blocks of a put in host memory, with the `xxh3` checksums that a device has computed."""
+
+    def __init__(self, blocks: Sequence[Buffer], checksums: Sequence[int]) -> None:
+        super().__init__(blocks)
+        self.checksums = tuple(checksums)
 
 
 @define
@@ -51,6 +81,8 @@ def prepare_payload(
     """
     if type(blocks) in (bytes, bytearray, str):
         raise TypeError("pass a list of blocks, such as `[data]`")
+    if type(blocks) is HashedBlocks and checksum == "xxh3":
+        return tuple(blocks), blocks.checksums
     if device is not None and checksum == DEVICE_CHECKSUM:
         blocks = list(blocks)
         source_blocks = make_source_blocks(blocks, layout)

@@ -8,8 +8,9 @@ these reads to the node later, because the node would otherwise treat the hottes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
@@ -17,13 +18,13 @@ from pinfold.backends.tiers.promotion_list import PromotionList
 from pinfold.backends.tiers.slab import Slab, SlabEntry
 from pinfold.client.buffers import Buffer, ReadTarget
 from pinfold.client.calls import Request
-from pinfold.client.device import LocalDevice
+from pinfold.client.device import DEVICE_PATH_BYTES_MIN, DeviceTarget, LocalDevice
 from pinfold.core.answers import Route
 from pinfold.core.client import Client, routes
 from pinfold.core.client.calls import GetGroup, GotGroup, Op
 from pinfold.core.client.get import needs_pin
 from pinfold.core.client.state import ClientConfig
-from pinfold.core.ids import CopyId, Peer, Tier
+from pinfold.core.ids import CopyId, GroupId, Peer, Tier
 from pinfold.core.runs import find_stretches
 from pinfold.system.gil import is_gil_contended, should_keep_gil
 from pinfold.transport.base import SharedMappings
@@ -90,14 +91,31 @@ class LocalReader:
         locations = [self._locate(slabs, request.op) for request in requests]
         is_merging = len(requests) > 1 and is_gil_contended()
         copied = _copy_large_blocks_together(requests, locations) if is_merging else {}
-        results: list[Any] = []
-        for position, request in enumerate(requests):
-            got = self._read_from_device(request) if has_device else None
-            if got is None and (location := locations[position]):
-                got = _read_location(location, request, copied.get(position))
-            results.append(got)
+        results: list[Any] = [None] * len(requests)
+        if has_device:
+            results = list(map(self._read_from_device, requests))
+        unread = {
+            position: location
+            for position, location in enumerate(locations)
+            if location and results[position] is None
+        }
+        uploaded = _upload_to_devices(requests, unread)
+        for position, location in unread.items():
+            request = requests[position]
+            if position in uploaded:
+                results[position] = _describe_read(*location, ())
+            elif type(request.target) is not DeviceTarget:
+                results[position] = _read_location(location, request, copied.get(position))
         self._record_reads(results)
         return results
+
+    def find_entries(self, groups: Sequence[GroupId]) -> Iterator[tuple[Slab, SlabEntry]]:
+        """Yield the copies of these groups that are in shared memory, without reading them."""
+        slabs = self._list_slabs()
+        for group in groups:
+            if location := self._locate(slabs, GetGroup(group)):
+                slab, _, entry = location
+                yield slab, entry
 
     def find_local_run(self, request: Request[Any]) -> LocalRun | None:
         """Return a read's run if a known route leads to a node whose memory it could use."""
@@ -234,6 +252,24 @@ def _copy_large_blocks_together(
     return {position: target for position, (_, target) in copies.items()}
 
 
+def _upload_to_devices(
+    requests: Sequence[Request[Any]], unread: Mapping[int, Location]
+) -> set[int]:
+    """Read groups into device targets by the device path. Return the positions that it served."""
+    reads = {
+        position: (slab, entry, target)
+        for position, (slab, _, entry) in unread.items()
+        if (target := requests[position].target) is not None and target.is_on_device
+    }
+    size_bytes = sum([entry.size_bytes for _, entry, _ in reads.values()])
+    has_no_other_path = any(type(target) is DeviceTarget for _, _, target in reads.values())
+    if size_bytes < DEVICE_PATH_BYTES_MIN and not has_no_other_path:
+        return set()
+    from pinfold.client.device_reads import DeviceRead, upload_groups
+
+    return set(compress(reads, upload_groups([DeviceRead(*read) for read in reads.values()])))
+
+
 def _read_location(
     location: Location, request: Request[Any], copied: memoryview | None
 ) -> GotGroup | None:
@@ -310,8 +346,17 @@ def _read_slab_entry(
     )
     if checksums != expected or not slab.is_still_valid(entry):
         return None
+    got = _describe_read(slab, address, entry, data)
+    got.blocks = blocks
+    got.checksums = expected
+    return got
+
+
+def _describe_read(slab: Slab, address: Peer, entry: SlabEntry, data: Sequence[Buffer]) -> GotGroup:
+    """Return the result of a read of all blocks."""
+    count = len(entry.blocks)
     route = Route(
-        op.group,
+        entry.group,
         entry.copy,
         slab.node,
         address,
@@ -323,4 +368,7 @@ def _read_slab_entry(
     )
     route.run = entry.run
     route.first_block = entry.first_block
-    return GotGroup(op.group, route, blocks, entry.checksum, expected, Tier.DRAM, None, data)
+    blocks = tuple(range(count))
+    return GotGroup(
+        entry.group, route, blocks, entry.checksum, entry.checksums, Tier.DRAM, None, tuple(data)
+    )

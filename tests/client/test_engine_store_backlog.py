@@ -61,6 +61,8 @@ class HookedCopier(CpuCopier):
 class HeldTransfers:
     """Keeps each batch in flight until the test ends it. A batch is the list of its blocks."""
 
+    direct = None
+
     def __init__(self, window_rows):
         self.store_window = TransferWindow(window_rows, ROW_BYTES, pinned=False)
         self.store_window._changed = WatchedCondition()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import Future
-from threading import Lock
+from contextlib import contextmanager
+from threading import Condition
 from typing import Any, NamedTuple
 
 from attrs import define, field
@@ -23,6 +25,8 @@ class Shard(NamedTuple):
     """For a load, where the lookup has found it."""
     parent: bytes | None = None
     """For a store, the chunk's predecessor."""
+    checksums: tuple[int, ...] = ()
+    """For a store, those of its blocks, if the device has computed them."""
 
 
 @define(eq=False)
@@ -35,7 +39,24 @@ class Job:
     size_bytes: int = 0
     is_dropped: bool = False
     """The engine has taken its blocks back, so they must not be accessed any more."""
-    block_lock: Lock = field(factory=Lock)
-    """Held while a load writes to the blocks."""
     steps: list[Future[Any]] = field(factory=list)
     """The first copies blocks. For a store, it appends one for each batch that it sends."""
+    _writers: int = field(default=0, init=False)
+    _changed: Condition = field(factory=Condition, init=False)
+
+    @contextmanager
+    def write_blocks(self) -> Iterator[bool]:
+        """Yield whether a load may write to its blocks. Several threads may do so at once."""
+        with self._changed:
+            self._writers += 1
+        try:
+            yield not self.is_dropped
+        finally:
+            with self._changed:
+                self._writers -= 1
+                self._changed.notify_all()
+
+    def wait_for_writes(self) -> None:
+        """Wait for the copies in flight. Once the job is dropped, no other one begins."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._writers)

@@ -1,4 +1,7 @@
-"""Loads into a paged KV cache: several threads fetch batches into a window, and one uploads."""
+"""Loads into a paged KV cache: several threads fetch batches into a window, and one uploads.
+
+With the device path, the threads first try each shard in the shared memory of this host's nodes.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from threading import Lock
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from attrs import define, field
 
@@ -24,6 +27,8 @@ from pinfold.system.clock import monotonic
 
 PROGRESS_S: Final = 0.25
 """A longer load reports its rate while it runs, so that others do not pile up behind it."""
+DIRECT_BATCH_BYTES: Final = 256 * 2**20
+"""A batch of the device path needs no rows, and is larger, because each one takes the GIL."""
 
 
 def count_useful_rows(row_bytes: int, threads: int) -> int:
@@ -98,6 +103,12 @@ class _Part:
     """Whether a batch was timed since the last sample."""
 
 
+class _Batch(NamedTuple):
+    part: _Part
+    shards: list[Shard]
+    is_direct: bool = False
+
+
 @define(eq=False)
 class _Load:
     job: Job
@@ -107,7 +118,7 @@ class _Load:
     """None unless this is a probe."""
     parts: Sequence[_Part] = ()
     started_s: float = inf
-    batches: deque[tuple[_Part, list[Shard]]] = field(factory=deque)
+    batches: deque[_Batch] = field(factory=deque)
     """Those that no thread has taken yet."""
     result: Future[bool] = field(factory=Future)
     tasks: int = 0
@@ -235,12 +246,22 @@ class LoadPipeline:
             parts[source].shards.append(shard)
         load.parts = list(parts.values())
         load.started_s = monotonic()
+        direct = self._transfers.direct
+        is_direct = direct is not None and direct.has_local_node()
         for part in load.parts:
-            size = self._choose_batch_size(len(part.shards))
-            for first in range(0, len(part.shards), size):
-                load.batches.append((part, part.shards[first : first + size]))
+            load.batches += self._split_into_batches(part, part.shards, is_direct=is_direct)
         load.has_failed = not load.batches
         self._replace_fetcher(load)
+
+    def _split_into_batches(
+        self, part: _Part, shards: list[Shard], *, is_direct: bool
+    ) -> list[_Batch]:
+        if is_direct:
+            size = max(1, DIRECT_BATCH_BYTES // self._copier.row_bytes)
+        else:
+            size = self._choose_batch_size(len(shards))
+        firsts = range(0, len(shards), size)
+        return [_Batch(part, shards[first : first + size], is_direct) for first in firsts]
 
     def _replace_fetcher(self, load: _Load) -> None:
         """End this fetching task, and queue others up to the limit, behind those of other loads."""
@@ -260,18 +281,39 @@ class LoadPipeline:
 
     def _fetch_next_batch(self, load: _Load) -> None:
         try:
-            part, batch = load.batches.popleft()
+            part, batch, is_direct = load.batches.popleft()
         except IndexError:  # other threads have taken the rest
             self._replace_fetcher(load)  # one of them may have put shards back since
             return
+        if is_direct:
+            self._load_directly(load, part, batch)
+        else:
+            self._fetch_into_window(load, part, batch)
 
+    def _load_directly(self, load: _Load, part: _Part, batch: list[Shard]) -> None:
+        with load.job.write_blocks() as may_write:
+            if load.template is None or load.has_failed or not may_write:
+                load.has_failed = True
+                return
+            share_s = self._clock.add_fetches(1)
+            try:
+                rest = self._transfers.load_directly(batch, load.template)
+            finally:
+                elapsed_s = self._clock.add_fetches(-1) - share_s
+        if len(rest) < len(batch):
+            self._record_time(part, len(batch) - len(rest), elapsed_s, has_timed_out=False)
+            self._record_bytes(load.job, self._count_bytes(batch) - self._count_bytes(rest))
+        load.batches.extendleft(self._split_into_batches(part, rest, is_direct=False)[::-1])
+        self._replace_fetcher(load)
+
+    def _fetch_into_window(self, load: _Load, part: _Part, batch: list[Shard]) -> None:
         def is_cancelled() -> bool:
             is_stalled = not load.is_probe and self._stalls.is_stalled(part.source)
             return is_stalled or load.has_failed or load.job.is_dropped
 
         rows = self._window.take(len(batch), is_cancelled)
         if rest := batch[len(rows) :]:
-            load.batches.appendleft((part, rest))
+            load.batches.appendleft(_Batch(part, rest))
         batch = batch[: len(rows)]
         is_fetched = False
         try:
@@ -295,16 +337,28 @@ class LoadPipeline:
             elapsed_s = self._clock.add_fetches(-1) - share_s
         has_timed_out = not is_fetched and monotonic() > deadline_s - 0.1
         if is_fetched or has_timed_out:
-            with self._lock:
-                part.timed_shards += len(batch)
-                part.fetch_s += elapsed_s
-                part.has_timed_out |= has_timed_out
-                part.has_news = True
+            self._record_time(part, len(batch), elapsed_s, has_timed_out=has_timed_out)
         if is_fetched:
             self._stalls.record_success(part.source)
         elif has_timed_out and not load.is_probe:
             self._stalls.record_timeout(part.source, deadline_s + LOAD_TIMEOUT_MS / 1_000)
         return is_fetched
+
+    def _record_time(
+        self, part: _Part, shards: int, elapsed_s: float, *, has_timed_out: bool
+    ) -> None:
+        with self._lock:
+            part.timed_shards += shards
+            part.fetch_s += elapsed_s
+            part.has_timed_out |= has_timed_out
+            part.has_news = True
+
+    def _count_bytes(self, shards: Iterable[Shard]) -> int:
+        return sum(self._copier.chunk_bytes[shard.piece.group] for shard in shards)
+
+    def _record_bytes(self, job: Job, size_bytes: int) -> None:
+        with self._lock:
+            job.size_bytes += size_bytes
 
     def _upload(self, load: _Load, batch: Sequence[Shard], rows: Sequence[Any]) -> None:
         job = load.job
@@ -312,12 +366,12 @@ class LoadPipeline:
         try:
             if load.is_probe:
                 return
-            with job.block_lock:
-                if job.is_dropped:
+            with job.write_blocks() as may_write:
+                if not may_write:
                     load.has_failed = True
                     return
                 self._copier.copy_blocks_from_host(list(zip(pieces, rows, strict=True)), job.after)
-            job.size_bytes += sum(self._copier.chunk_bytes[piece.group] for piece in pieces)
+            self._record_bytes(job, self._count_bytes(batch))
         finally:
             self._window.release(rows)
 

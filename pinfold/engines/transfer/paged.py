@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
+from pinfold.backends.device.segments import SKIPPED, Segments, pack_bounds
 from pinfold.backends.tensors import (
     make_copy_stream,
     record_cuda_event,
@@ -155,6 +156,36 @@ class BlockCopier(ABC):
         ]
         """The size of each group's chunks. A pipeline stage without such layers stores zeros."""
         self.row_bytes = -(-max(self.chunk_bytes) // PAGE_BYTES) * PAGE_BYTES
+        self._layers = [
+            np.array([(layer.data_ptr(), layer.stride(0), *layer.shape) for layer in group])
+            for group in groups
+        ]
+        self._bounds = [
+            pack_bounds(np.repeat([layer.shape[1] for layer in group], blocks_per_chunk))
+            for group in groups
+        ]
+
+    def has_layers(self, group: int) -> bool:
+        return bool(self._groups[group])
+
+    def describe_blocks(self, piece: Piece) -> Segments:
+        """Return the device memory of a whole chunk. What the piece omits is `SKIPPED`."""
+        if not self.has_layers(piece.group):
+            return Segments(np.array([SKIPPED]), pack_bounds([PAGE_BYTES]))
+        self._check_piece(piece)
+        starts, strides, _, _ = self._layers[piece.group].T[:, :, None]
+        addresses = np.full((len(starts), self.blocks_per_chunk), SKIPPED)
+        ids = np.array(piece.block_ids, np.int64)
+        addresses[:, piece.first : piece.first + len(ids)] = starts + ids * strides
+        return Segments(addresses.ravel(), self._bounds[piece.group])
+
+    def _check_piece(self, piece: Piece) -> None:
+        """Nothing checks an address later, and a wrong one would end the CUDA context."""
+        ids = piece.block_ids
+        _, _, lengths, _ = self._layers[piece.group].T
+        is_in_cache = min(ids, default=0) >= 0 and max(ids, default=0) < lengths.min()
+        if not (is_in_cache and 0 <= piece.first <= self.blocks_per_chunk - len(ids)):
+            raise IndexError(f"a block is outside the KV cache or its chunk: {piece}")
 
     def view_chunk(self, group: int, host_row: Any) -> memoryview:
         return memoryview(host_row.numpy()).cast("B")[: self.chunk_bytes[group]]
@@ -226,10 +257,6 @@ class GpuCopier(BlockCopier):
         super().__init__(groups, blocks_per_chunk)
         self._copy_ranges = copy_ranges
         self._stream = make_copy_stream(self.device)
-        self._layers = [
-            np.array([(layer.data_ptr(), layer.stride(0), *layer.shape) for layer in group])
-            for group in groups
-        ]
 
     def _download(self, piece: Piece, host_row: Any, after_event: Any) -> None:
         device, host, sizes = self._list_ranges(piece.group, [(piece, host_row)])
@@ -243,17 +270,15 @@ class GpuCopier(BlockCopier):
 
     def _list_ranges(self, group: int, chunks: Sequence[tuple[Piece, Any]]) -> tuple[Any, Any, Any]:
         """Return the device address, host address and size of each range of adjacent blocks."""
-        starts, strides, lengths, widths = self._layers[group].T
+        for piece, _ in chunks:
+            self._check_piece(piece)
+        starts, strides, _, widths = self._layers[group].T
         blocks = [
             (block_id, position, row.data_ptr())
             for piece, row in chunks
             for position, block_id in enumerate(piece.block_ids, piece.first)
         ]
         ids, positions, rows = np.array(blocks).T[:, :, None]
-        # Nothing checks an address later.
-        if ids.min() < 0 or ids.max() >= lengths.min() or positions.max() >= self.blocks_per_chunk:
-            pieces = [piece for piece, _ in chunks]
-            raise IndexError(f"a block is outside the KV cache or its chunk: {pieces}")
         offsets = (widths.cumsum() - widths) * self.blocks_per_chunk
         device = starts + ids * strides
         host = rows + offsets + positions * widths

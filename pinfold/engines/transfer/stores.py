@@ -31,6 +31,8 @@ STORE_TIMEOUT_MS: Final = 10_000
 """How long a store may take to copy its computed blocks, unless the option `timeout` is set."""
 DEVICE_POLL_S: Final = 0.001
 EXPIRY_POLL_S: Final = 0.05
+DIRECT_COPY_BYTES: Final = 256 * 2**20
+"""The device path copies this much at once, because its kernels queue behind the model's."""
 Blocks = Collection[int] | None
 """The IDs of the blocks that the engine wants back from a store, or None for all."""
 
@@ -46,7 +48,7 @@ class _Store:
     queued: deque[Shard]
     urgent: deque[Shard] = field(factory=deque)
     """The shards whose blocks the engine is waiting for."""
-    copying: Shard | None = None
+    copying: Sequence[Shard] = ()
     is_computed: bool = False
     """Whether the device has written the blocks. Until then, not even urgent ones are copied."""
     deadline_s: float = inf
@@ -85,6 +87,8 @@ class StorePipeline:
         self._copier = copier
         self._batch_rows = min(batch_rows, self._window.rows)
         self._run_rows = run_rows
+        self._direct = transfers.direct if self._window.is_pinned else None
+        self._copy_rows = max(1, DIRECT_COPY_BYTES // copier.row_bytes) if self._direct else 1
         self._timeout_s = (timeout_ms or STORE_TIMEOUT_MS) / 1_000
         self.copy_thread = ThreadPoolExecutor(1, "pinfold-copy")
         self._gate = DeviceGate()
@@ -132,7 +136,7 @@ class StorePipeline:
         """Return once the stores no longer read these blocks. Call it in the engine's thread.
 
         With `awaits_device`, this first waits for as long as the device has earlier work. It then
-        waits for `wait_s`, and then for one shard's copy at most.
+        waits for `wait_s`, and then for one copy at most.
         """
         with self._changed:
             stores = {self._stores[job]: wanted[job] for job in wanted if job in self._stores}
@@ -145,7 +149,7 @@ class StorePipeline:
 
         def are_blocks_free() -> bool:
             return not any(
-                store.urgent or (store.copying and _has_any(store.copying, blocks))
+                store.urgent or any(_has_any(shard, blocks) for shard in store.copying)
                 for store, blocks in stores.items()
             )
 
@@ -241,8 +245,8 @@ class StorePipeline:
             rows = rows[:urgent_rows]
         batch: list[Shard] = []
         try:
-            while len(batch) < len(rows) and (shard := self._copy_next(store, rows[len(batch)])):
-                batch.append(shard)
+            while len(batch) < len(rows) and (shards := self._copy_next(store, rows[len(batch) :])):
+                batch += shards
         finally:
             self._window.release(rows[len(batch) :])
             if batch:
@@ -251,21 +255,32 @@ class StorePipeline:
                 )
                 store.job.steps.append(sending)
 
-    def _copy_next(self, store: _Store, row: Any) -> Shard | None:
+    def _copy_next(self, store: _Store, free_rows: Sequence[Any]) -> list[Shard]:
+        """Copy a store's next shards into the first rows, and return them."""
+        shards: list[Shard] = []
         with self._changed:
-            if not self._may_continue_batch(store):
-                return None
-            shard = store.copying = (store.urgent or store.queued).popleft()
+            while len(shards) < min(len(free_rows), self._copy_rows):
+                if not self._may_continue_batch(store):
+                    break
+                shards.append((store.urgent or store.queued).popleft())
+            store.copying = shards
         try:
-            if len(shard.piece.block_ids) != self._copier.blocks_per_chunk:
-                raise ValueError("the engine asked to store a partly filled chunk")
-            self._copier.copy_blocks_to_host(shard.piece, row, store.job.after)
+            copied = self._download(store, shards, free_rows[: len(shards)])
         finally:
             with self._changed:
-                store.copying = None
+                store.copying = ()
                 self._changed.notify_all()
-        store.job.size_bytes += self._copier.chunk_bytes[shard.piece.group]
-        return shard
+        store.job.size_bytes += sum(self._copier.chunk_bytes[each.piece.group] for each in shards)
+        return copied
+
+    def _download(self, store: _Store, shards: list[Shard], rows: Sequence[Any]) -> list[Shard]:
+        if any(len(each.piece.block_ids) != self._copier.blocks_per_chunk for each in shards):
+            raise ValueError("the engine asked to store a partly filled chunk")
+        if self._direct and (hashed := self._direct.download(shards, rows, store.template)):
+            return hashed
+        for shard, row in zip(shards, rows, strict=True):
+            self._copier.copy_blocks_to_host(shard.piece, row, store.job.after)
+        return shards
 
     def _may_continue_batch(self, store: _Store) -> bool:
         """Return whether a store has a shard to copy, and no urgent store comes first."""

@@ -1,4 +1,4 @@
-"""A worker's one connection to the cluster, which moves shards to and from its two windows."""
+"""A worker's connection to the cluster, which moves shards to and from its two windows."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from pinfold.engines.chunks import shorten_switch_interval
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.batches import Batch, BatchMover, Row, unpack_failure
+from pinfold.engines.transfer.direct import DirectTransfers
 from pinfold.engines.transfer.jobs import Shard
 from pinfold.engines.transfer.paged import TransferWindow
 from pinfold.engines.transfer.process import TransferProcess
+from pinfold.system.clock import monotonic_ns
 
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""
@@ -27,7 +29,8 @@ class Transfers:
 
     `options` are those of `Chunks`. `chunk_bytes` has the size of a shard for each `Piece.group`.
     `load` and `store` block, so call them in `load_threads`, `probe_threads` and `store_threads`.
-    Once they have returned or raised, nothing accesses their rows.
+    Once they have returned or raised, nothing accesses their rows. `direct` is the device path, if
+    the worker has one.
     """
 
     def __init__(
@@ -40,8 +43,10 @@ class Transfers:
         uses_process: bool,
         health: Health,
         log: logging.Logger,
+        direct: DirectTransfers | None = None,
     ) -> None:
         shorten_switch_interval()
+        self.direct = direct
         self.load_window, self.store_window = windows
         self.threads: int = options["threads"]
         self.load_timeout_ms = timeout_ms or LOAD_TIMEOUT_MS
@@ -68,10 +73,23 @@ class Transfers:
         places = self._describe_rows(self.load_window, shards, rows)
         return self._move(Batch(True, template, places, self.load_timeout_ms))
 
+    def load_directly(self, shards: Sequence[Shard], template: KeyTemplate) -> list[Shard]:
+        """Load shards from shared memory into their blocks. Return those that need `load`."""
+        assert self.direct is not None
+        started_ns = monotonic_ns()
+        loaded = self.direct.load(shards, template)
+        with self._lock:
+            self._counts.update(["loaded"] * sum(loaded))
+            self._times_us["load"] += (monotonic_ns() - started_ns) // 1_000
+        return [shard for shard, is_loaded in zip(shards, loaded, strict=True) if not is_loaded]
+
     def store(self, shards: Sequence[Shard], rows: Sequence[Any], template: KeyTemplate) -> bool:
         """Store each row as its shard, and return whether all are in the cache now."""
         places = self._describe_rows(self.store_window, shards, rows)
-        return self._move(Batch(False, template, places))
+        is_stored = self._move(Batch(False, template, places))
+        if self.direct is not None:
+            self.direct.prepare_loads(shards, template)
+        return is_stored
 
     def _describe_rows(
         self, window: TransferWindow, shards: Sequence[Shard], rows: Sequence[Any]
@@ -80,7 +98,9 @@ class Transfers:
         for shard, row in zip(shards, rows, strict=True):
             start = window.locate(row)
             place = start, start + self._chunk_bytes[shard.piece.group]
-            described.append((shard.chunk, shard.number, place, shard.route, shard.parent))
+            described.append(
+                (shard.chunk, shard.number, place, shard.route, shard.parent, shard.checksums)
+            )
         return described
 
     def _move(self, batch: Batch) -> bool:
@@ -92,6 +112,8 @@ class Transfers:
             self._times_us.update(reply.times_us)
         for results in reply.results:
             self._health.note(list(map(unpack_failure, results)))
+        if self.direct is not None:
+            self.direct.follow_nodes(reply.local_nodes)
         return reply.is_complete
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
@@ -114,3 +136,5 @@ class Transfers:
         self.probe_threads.shutdown(cancel_futures=True)
         self.store_threads.shutdown(cancel_futures=True)
         self._mover.close()
+        if self.direct is not None:
+            self.direct.close()
