@@ -218,12 +218,13 @@ torch: $(STAMP)
 	elif [ -n "$(ANY_TORCH)" ] || $(BIN)/python -m pip install --dry-run --quiet --no-deps --report - $(TORCH) 2>/dev/null | grep -q '+cpu"'; \
 	then $(PIP) $(TORCH); else echo "no CPU build of torch found: tests that need it will be skipped (ANY_TORCH=1 installs the CUDA build, 3 GB)"; fi
 
-## Also install transformers, PEFT, bitsandbytes, Pillow and two models (790 MB)
+## Also install transformers, PEFT, bitsandbytes, Pillow, Triton and two models (1 GB)
 # PEFT depends on torch, so without this check pip could fetch the CUDA build.
 # The hub's client fails if the environment sets its timeout above 24 days.
 transformers: torch
 	@$(BIN)/python -c 'import torch' 2>/dev/null || { echo "Install torch first into $(VENV): PyTorch's installation guide lists the builds." >&2; exit 1; }
-	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0 pillow==13.1.0
+	$(PIP) --no-build-isolation --editable '.[transformers]' transformers==5.27.1 peft==0.22.0 bitsandbytes==0.51.0 pillow==13.1.0 \
+	  'triton==3.9.0; sys_platform == "linux"'
 	HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_ETAG_TIMEOUT=300 $(BIN)/python -c "from huggingface_hub import snapshot_download as get; \
 	[get(f'HuggingFaceTB/{name}-Instruct', allow_patterns=['*.json', '*.txt', 'model.safetensors']) for name in ('SmolLM2-135M', 'SmolVLM-256M')]"
 

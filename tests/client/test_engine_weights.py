@@ -298,9 +298,9 @@ def test_weights_from_inference_mode_have_a_fingerprint_that_follows_them():
 
 def test_checksum_sees_every_byte_of_every_weight(monkeypatch):
     torch = pytest.importorskip("torch", reason="needs torch: make torch")
-    from pinfold.engines.identity import weight_checksum
+    from pinfold.engines.identity import tensor_checksums, weight_checksum
 
-    monkeypatch.setattr(weight_checksum, "SLICE_BYTES", 16)
+    monkeypatch.setattr(tensor_checksums, "SLICE_BYTES", 16)
     model = torch.nn.Sequential(torch.nn.Linear(3, 4, dtype=torch.bfloat16))
     model.transposed = torch.nn.Parameter(torch.zeros(30)[5:29].view(4, 6).t())
     model.register_buffer("scale", torch.ones(()))

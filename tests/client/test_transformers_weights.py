@@ -38,6 +38,7 @@ from tests.client.test_transformers_models import make_peft_model
 from tests.compatibility.releases import extract_release
 from tests.support.architectures import CallAtToken
 from tests.support.waiting import WAIT_S
+from tests.support.weight_checksums import METHODS, use_checksum_method, use_small_slices
 
 ELEMENT = 0, 1
 
@@ -194,26 +195,13 @@ def test_refresh_ends_the_revision(cache):
     assert count_first_hit(cached.model, cache) == 128, "it is hashed as without a revision"
 
 
-def use_checksums_of_devices(patch):
-    cpu = torch.device("cpu")
-    patch.setattr(
-        tensor_checksums, "_hash_on_host", partial(tensor_checksums._sum_on_device, device=cpu)
-    )
-
-
-def use_small_slices(patch):
-    patch.setattr(tensor_checksums, "ROW_BYTES", 64)
-    patch.setattr(tensor_checksums, "SLICE_BYTES", 256)
-
-
 @pytest.mark.parametrize("revision", ["", "v1"])
-@pytest.mark.parametrize("is_device", [False, True], ids=["host", "device"])
+@pytest.mark.parametrize("method", METHODS)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_flipped_bit_never_hits_the_old_entry(monkeypatch, is_device, revision, data):
-    use_small_slices(monkeypatch)
-    if is_device:
-        use_checksums_of_devices(monkeypatch)
+def test_flipped_bit_never_hits_the_old_entry(monkeypatch, method, revision, data):
+    use_small_slices(monkeypatch, row_bytes=4_096 if method == "kernel" else 64)  # it is slow
+    use_checksum_method(monkeypatch, method)
     model = make_tiny_model().to(data.draw(st.sampled_from([torch.float32, torch.bfloat16])))
     tensors = dict(model.named_parameters()) | dict(model.named_buffers())
     raw = tensors[data.draw(st.sampled_from(list(tensors)))].data.view(-1).view(torch.uint8)
@@ -235,11 +223,10 @@ def test_flipped_bit_never_hits_the_old_entry(monkeypatch, is_device, revision, 
         assert count_hit(cached) == 128
 
 
-@pytest.mark.parametrize("is_device", [False, True], ids=["host", "device"])
-def test_checksum_sees_each_change_of_an_irregular_tensor(monkeypatch, is_device):
+@pytest.mark.parametrize("method", ["host", "torch"])
+def test_checksum_sees_each_change_of_an_irregular_tensor(monkeypatch, method):
     use_small_slices(monkeypatch)
-    if is_device:
-        use_checksums_of_devices(monkeypatch)
+    use_checksum_method(monkeypatch, method)
     memory = torch.randint(256, (1_001,), generator=torch.Generator().manual_seed(0)).byte()
     others = [torch.empty(0, 3), torch.tensor(True), torch.ones(1).expand(3, 3)]
     for tensor in memory[1:], memory[:700].view(7, 100).t(), memory[2:530].view(torch.int16):
@@ -293,11 +280,41 @@ def test_device_checksum_takes_bounded_memory_and_downloads_only_sums(monkeypatc
                 allocated.append(0 if is_view else result.nbytes)
             return result
 
-    use_checksums_of_devices(monkeypatch)
+    use_checksum_method(monkeypatch, "torch")
     with Watcher():
         tensor_checksums.compute_tensor_checksums([weight])
     assert max(allocated) <= 2 * tensor_checksums.SLICE_BYTES
     assert 0 < sum(downloaded) < weight.nbytes / 1_000
+
+
+@pytest.mark.parametrize(
+    ("failing_pass", "consequence", "hits"),
+    [
+        (0, "running uncached", [0, 128]),
+        (1, "running uncached", [0, 0]),
+        (2, "not storing", [0, 0]),
+    ],
+    ids=["constructor", "start", "store"],
+)
+def test_full_device_costs_only_the_caching(
+    cache, monkeypatch, caplog, failing_pass, consequence, hits
+):
+    passes = count()
+    hash_on_host = tensor_checksums._hash_on_host
+    sum_on_device = tensor_checksums._sum_on_device
+
+    def run(function, *arguments):
+        if next(passes) == failing_pass:
+            raise torch.OutOfMemoryError
+        return function(*arguments)
+
+    monkeypatch.setattr(tensor_checksums, "_hash_on_host", partial(run, hash_on_host))
+    monkeypatch.setattr(tensor_checksums, "_sum_on_device", partial(run, sum_on_device))
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    assert [count_hit_tokens(cached) for _ in range(3)] == [*hits, 128]
+    assert list_engine_warnings(caplog) == [
+        f"pinfold: {consequence}: the device has no free memory for checking the weights"
+    ]
 
 
 def step_fused_optimizer(model):

@@ -62,6 +62,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "torch": {"backends", "pinfold"},  # pinfold/ needs torch only for SGLang, which installs it
     "transformers": {"pinfold"},
     "transitions": {"pinfold"},
+    "triton": {"backends", "pinfold"},
     "vllm": {"pinfold"},
     "cryptography": {"transport"},
     "xxhash": {"backends"},
@@ -71,6 +72,8 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
 """Inference engines, which users install themselves. No extra of pinfold depends on them."""
+COMES_WITH_TORCH = {"triton"}
+"""A GPU build of torch installs the version that fits it, and pinfold also works without."""
 LIGHT_LIBRARIES = {"attr", "attrs"}
 
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
@@ -216,7 +219,7 @@ def test_each_large_library_is_declared_in_a_package_extra() -> None:
         if (found := re.match(r"[\w-]+", line))
     }
     # "pinfold" is listed where one extra includes other extras.
-    assert declared - {"pinfold"} == set(HEAVY_LIBRARIES) - ENGINES
+    assert declared - {"pinfold"} == set(HEAVY_LIBRARIES) - ENGINES - COMES_WITH_TORCH
 
 
 def list_clock_reads(path: Path) -> Iterator[int]:

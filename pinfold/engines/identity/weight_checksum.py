@@ -1,6 +1,6 @@
 """A checksum of all bytes of a running engine's weights, on any device.
 
-The bytes are hashed on the host, which takes no device memory. Kernels choose their own formats, so
+Each device reads its own weights (`tensor_checksums.py`). Kernels choose their own formats, so
 equal weights have equal checksums only in engines with the same kernels and parallel layout.
 
 The checksum covers the parameters and persistent buffers of the model and its draft model. vLLM's
@@ -16,11 +16,9 @@ from typing import Any, Final
 
 import torch
 
-from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
-from pinfold.backends.tensors import view_storage_bytes
 from pinfold.engines.identity.model import hash_json_value
+from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
 
-SLICE_BYTES: Final = 8 * 2**20
 PROBE_ROWS: Final = 16
 MATRIX_NAME: Final = re.compile(r".*weight(_packed)?")
 """The name of a layer's main parameter. Others, such as zero points, can be empty if unused."""
@@ -28,17 +26,16 @@ MATRIX_NAME: Final = re.compile(r".*weight(_packed)?")
 
 def compute_weight_checksum(models: Iterable[Any]) -> str:
     """Return a checksum of the parameters and persistent buffers of torch modules."""
-    host = torch.empty(SLICE_BYTES, dtype=torch.uint8, device="cpu")
     with torch.inference_mode():
-        return hash_json_value(
-            [
-                [tensor.dtype, tensor.shape, tensor.stride(), *_checksum_slices(tensor, host)]
-                for model in models
-                for module in model.modules()
-                for weight in _list_weights(module)
-                for tensor in _list_plain_tensors(weight)
-            ]
-        )
+        tensors = [
+            tensor
+            for model in models
+            for module in model.modules()
+            for weight in _list_weights(module)
+            for tensor in _list_plain_tensors(weight)
+        ]
+        checksums = compute_tensor_checksums(tensors)
+    return hash_json_value([[[each.dtype, each.shape] for each in tensors], checksums])
 
 
 def find_hidden_weight(models: Iterable[Any]) -> str:
@@ -106,9 +103,3 @@ def _list_plain_tensors(weight: Any) -> Iterator[Any]:
         yield from weight.partitions.values()
     elif weight.numel() and not weight.is_meta:  # in the middle of an update, weights are meta
         yield weight
-
-
-def _checksum_slices(tensor: Any, host: Any) -> Iterator[int]:
-    for part in view_storage_bytes(tensor).split(SLICE_BYTES):
-        on_host = part if part.device.type == "cpu" else host[: len(part)].copy_(part)
-        yield from compute_checksums(fastest_checksum_name(), [memoryview(on_host.numpy())])

@@ -15,7 +15,10 @@ from pinfold.engines.identity.model import (
     Weights,
 )
 
-UNREADABLE: Final = "the weights cannot be read; reset the cache while they are awake"
+UNREADABLE: Final = (
+    "the weights cannot be read; reset the cache while they are awake and their device has free "
+    "memory"
+)
 
 
 class Checksum(NamedTuple):

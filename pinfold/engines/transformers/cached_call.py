@@ -27,7 +27,7 @@ from pinfold.engines.transformers.layers import (
     split_into_chunks,
     view_as_block,
 )
-from pinfold.engines.transformers.live_model import LiveModel
+from pinfold.engines.transformers.live_model import MODEL_CHANGED, LiveModel
 from pinfold.engines.transformers.models import Uncacheable
 from pinfold.engines.transformers.prompts import Prompt
 from pinfold.engines.transformers.transfers import Transfers
@@ -58,7 +58,8 @@ class CachedCall:
         self._loaded_tokens = 0
         self._prefilled_tokens = 0
         self._stored_chunks = 0
-        self.has_model_changed = False
+        self.reason_not_to_store = ""
+        """Why the KV of this call may not be that of its keys, or ""."""
 
     @property
     def own_arguments(self) -> list[str]:
@@ -214,7 +215,7 @@ class CachedCall:
                 self._record_window(layer_idx, keys, values)
             is_prefill = keys is not None and keys.shape[TOKEN_DIM] > 1
             if (is_prefill or layer_idx == first_layer) and weights.have_adapters_switched():
-                self.has_model_changed = True
+                self.reason_not_to_store = MODEL_CHANGED
             result = update(keys, values, layer_idx, *args, **kwargs)
             if is_prefill and layer_idx in self._histories:
                 release_dropped_tokens(self._past.layers[layer_idx])
@@ -292,14 +293,15 @@ class CachedCall:
         return sorted(end for end in set(map(self._chunking.round_down, ends)) if end > loaded)
 
     def _can_store(self) -> bool:
-        return self._transfers.can_store and not self.has_model_changed
+        return self._transfers.can_store and not self.reason_not_to_store
 
     def _store(self, state_end: int = 0) -> None:
         """Store the new chunks. With `state_end`, also store the state after that many chunks."""
         chunks = self._collect_new_chunks() if self._can_store() else []
         if not chunks and not state_end:
             return
-        self.has_model_changed |= self._model.has_changed_since(self._model_state)
+        if reason := self._model.find_reason_not_to_store(self._model_state):
+            self.reason_not_to_store = reason
         if not self._can_store():
             return
         self._transfers.store(self._chain, chunks, self._stored_chunks)
