@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+import venv
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,14 @@ def test_constant_is_changed_or_refused():
     unknown = constants.build_command({"pinfold.cli.root:RENAMED": 1})
     done = subprocess.run([*unknown, "--help"], capture_output=True, text=True, check=False)
     assert "has no attribute 'RENAMED'" in done.stderr
+
+
+def test_server_finds_dependencies_that_are_only_on_pythonpath(tmp_path):
+    venv.create(tmp_path)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([TEST_TREE, *sys.path])}
+    test = f"{__file__}::test_constant_is_changed_or_refused"
+    command = [tmp_path / "bin/python", "-m", "pytest", "-p", "no:cacheprovider", test]
+    assert subprocess.run(command, env=environment, check=False).returncode == 0
 
 
 def test_start_needs_the_marker():

@@ -31,6 +31,12 @@ PRELOADED = (
 SOURCE_TREE = str(Path(pinfold.__file__).resolve().parents[1])
 """The folder from which this process has imported pinfold."""
 TEST_TREE = str(Path(__file__).resolve().parents[3])
+LIBRARY_FOLDERS = [
+    os.path.abspath(folder)
+    for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    if folder and not Path(folder, "sitecustomize.py").exists()
+]
+"""Where this process may have found its dependencies. Each start chooses its `sitecustomize`."""
 MESSAGE_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 16
 PR_SET_CHILD_SUBREAPER = 36
@@ -46,7 +52,7 @@ class ForkServer:
     """The requesting side. `module` calls `serve` when it runs as a program."""
 
     def __init__(self, module, import_folders):
-        python_path = os.pathsep.join((*import_folders, SOURCE_TREE, TEST_TREE))
+        python_path = os.pathsep.join((*import_folders, SOURCE_TREE, TEST_TREE, *LIBRARY_FOLDERS))
         self._lock = Lock()
         self._channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
