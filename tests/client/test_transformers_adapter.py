@@ -3,6 +3,7 @@
 import re
 from functools import partial
 from importlib import import_module
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -104,10 +105,12 @@ def count_hit_tokens(cached, prompt=PROMPT, tolerance=1e-4, **options):
 
 
 def list_engine_warnings(caplog):
+    """Leave out that about the installed transformers, because `make gpu` takes the host's."""
+    untested = f"transformers {version('transformers')} is untested"
     return [
         record.getMessage()
         for record in caplog.records
-        if record.name.startswith("pinfold.engines")
+        if record.name.startswith("pinfold.engines") and untested not in record.getMessage()
     ]
 
 

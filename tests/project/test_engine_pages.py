@@ -26,6 +26,12 @@ def test_engine_table_lists_each_adapters_tested_version():
         )
 
 
+def test_transformers_is_tested_in_the_version_that_make_installs():
+    [installed] = find_in_file(r"transformers==([\d.]+)", "Makefile")
+    [tested] = find_in_file(r"TESTED: Final = (.*)", "pinfold/engines/transformers/prefix_cache.py")
+    assert installed in ast.literal_eval(tested)
+
+
 def test_specification_lists_every_transformers_type():
     documented = set(find_in_file(r"`(\w+)`", "specs/engines.md"))
     assert documented >= MODEL_TYPES | MULTIMODAL_TYPES | ADAPTER_TYPES
