@@ -11,6 +11,7 @@ load from a node on the same host goes from its shared memory straight to the de
 | `driver` | The CUDA calls |
 | `copier` | Uploads and downloads in batches |
 | `registration` | Page-locks the used parts of a node's shared memory |
+| `staging` | The page-locked memory for the blocks of puts |
 | `availability` | Tests each device once, and logs why the path through host memory serves |
 
 That path (`backends/tensors.py`) remains for everything that this one cannot do.

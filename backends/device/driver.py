@@ -91,9 +91,9 @@ class Driver:
         """Queue a copy. Its host memory must lie within one registration or allocation."""
         _call(self._quick_calls.cuMemcpyAsync, target, source, size, stream.cuda_stream)
 
-    def register(self, address: int, size: int) -> None:
-        """Page-lock a read-only mapping, for all devices."""
-        flags = _REGISTER_PORTABLE | _REGISTER_READ_ONLY
+    def register(self, address: int, size: int, *, is_writable: bool) -> None:
+        """Page-lock mapped memory, for all devices."""
+        flags = _REGISTER_PORTABLE | (0 if is_writable else _REGISTER_READ_ONLY)
         _call(self._slow_calls.cuMemHostRegister_v2, address, size, flags)
 
     def unregister(self, address: int) -> None:

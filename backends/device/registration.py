@@ -33,19 +33,18 @@ _lock: Final = Lock()
 class Registration:
     """The registered pieces of one mapping. Thread-safe."""
 
-    def __init__(self, slab: Slab, driver: Driver) -> None:
+    def __init__(self, mapping: memoryview, driver: Driver, data_offset: int) -> None:
         self._driver = driver
         self._process = os.getpid()
-        # A slice keeps the mapping, but not the view whose end this registration awaits.
-        self._mapping = np.frombuffer(slab.source[:], np.uint8)
+        self._mapping = np.frombuffer(mapping, np.uint8)
         self._start: int = self._mapping.ctypes.data
-        self._data_offset = len(self._mapping) - len(slab.data)
+        self._data_offset = data_offset
         self._lock = Lock()
         self._pieces: set[int] = set()
         self._failure = ""
 
     def locate(self, ranges: Iterable[Piece]) -> list[HostRange]:
-        """Register ranges of `Slab.data`, and return their memory. Raises `DevicePathError`."""
+        """Register and return ranges, which count from `data_offset`. Raises `DevicePathError`."""
         located = []
         for start, end in ranges:
             offset = self._data_offset + start
@@ -67,13 +66,14 @@ class Registration:
                 return
             if self._failure:  # each attempt would stall the device again
                 raise DevicePathError(self._failure)
+            address = self._find_address(piece)
             size = min(PIECE_BYTES, len(self._mapping) - piece * PIECE_BYTES)
             try:
                 with self._driver.activate():
-                    self._driver.register(self._find_address(piece), size)
+                    self._driver.register(address, size, is_writable=self._mapping.flags.writeable)
                     self._pieces.add(piece)
             except DevicePathError as error:
-                self._failure = f"a node's shared memory cannot be page-locked: {error}"
+                self._failure = f"host memory cannot be page-locked: {error}"
                 raise DevicePathError(self._failure) from None
 
     def end_in_background(self) -> None:
@@ -97,7 +97,9 @@ def get_registration(slab: Slab, driver: Driver) -> Registration:
     key = id(slab.source)
     with _lock:
         if key not in _registrations:
-            _registrations[key] = Registration(slab, driver)
+            # This second view keeps the mapping, but not the view whose end is awaited.
+            mapping = memoryview(slab.source)
+            _registrations[key] = Registration(mapping, driver, len(mapping) - len(slab.data))
             weakref.finalize(slab.source, _end_registration, key).atexit = False
         return _registrations[key]
 

@@ -36,6 +36,21 @@ class RefusalLog:
             LOG.warning("pinfold: an item of a batch was refused, as a retry would be: %s", failed)
 
 
+class SharedTimeout:
+    """The timeout of a call that runs in rounds. It starts with the first round."""
+
+    def __init__(self, timeout_ms: int, clock_ms: Callable[[], int]) -> None:
+        self._timeout_ms = timeout_ms
+        self._clock_ms = clock_ms
+        self._started_ms: int | None = None
+
+    def count_remaining_ms(self) -> int:
+        if self._started_ms is None:
+            self._started_ms = self._clock_ms()
+            return self._timeout_ms
+        return max(1, self._started_ms + self._timeout_ms - self._clock_ms())
+
+
 class RequestBatch(Generic[T]):
     """Requests that share one timeout. `results` ends with a result or `CallFailed` for each.
 
@@ -60,12 +75,11 @@ class RequestBatch(Generic[T]):
         self, config: ClientConfig, timeout_ms: int
     ) -> Iterator[tuple[list[Request[Any]], int]]:
         """Yield the calls to run together, and their timeout. `record` must follow each round."""
-        started_ms = self._clock_ms()
-        remaining_ms = timeout_ms
+        timeout = SharedTimeout(timeout_ms, self._clock_ms)
         for requests in split_by_staged_bytes(self._remote):
             # The rate limit counts the read of each group as a call.
-            yield (requests if config.calls_per_s else _join_reads(requests)), remaining_ms
-            remaining_ms = max(1, started_ms + timeout_ms - self._clock_ms())
+            calls = requests if config.calls_per_s else _join_reads(requests)
+            yield calls, timeout.count_remaining_ms()
 
     def record(self, calls: Sequence[Request[Any]], outcomes: Sequence[Any]) -> None:
         for call, outcome in zip(calls, outcomes, strict=True):

@@ -6,16 +6,19 @@ missing chunk.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import closing
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from pinfold.client import calls
 from pinfold.client.calls import Group, Request
+from pinfold.client.device import stage_puts
 from pinfold.core import commands
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
-from pinfold.core.ids import GroupId, Key, NodeName
+from pinfold.core.ids import GroupId, Key, NodeName, group_id
 from pinfold.loops.client.future import CallFailed
 
 LOOKUP_MAX: Final = 4_096
@@ -126,16 +129,16 @@ def assign_keys_and_parents(
 def make_put_requests(
     groups: Iterable[tuple[Key, Sequence[Any]]],
     parents: Sequence[Group | None] | None,
+    previous: GroupId | None = None,
     **options: Any,
 ) -> list[Request[PutDone]]:
     """Build one put request per group.
 
     A group without a parent is placed on the same node as the previous group in `groups`, if
-    possible.
+    possible. `previous` stands before the first.
     """
     groups = list(groups)
-    if parents is not None and len(parents) != len(groups):
-        raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")
+    _check_parent_count(groups, parents)
     # Hash the first groups last, so that they are still in the CPU's cache when they are sent.
     requests = [
         calls.make_put_request(
@@ -143,9 +146,34 @@ def make_put_requests(
         )
         for position, (key, blocks) in reversed(list(enumerate(groups)))
     ][::-1]
-    previous = None
     for op in [request.op for request in requests]:
         assert isinstance(op, PutGroup)
         op.beside = None if op.spec.parent else previous
         previous = op.spec.group
     return requests
+
+
+def iter_put_rounds(
+    groups: Iterable[tuple[Key, Sequence[Any]]],
+    parents: Sequence[Group | None] | None,
+    **options: Any,
+) -> Generator[list[Request[PutDone]], None, None]:
+    """Like `make_put_requests`, in the rounds of `stage_puts`."""
+    groups = list(groups)
+    _check_parent_count(groups, parents)
+    if options["keep_pin"]:  # an interrupt in a later round would lose the earlier ones' pins
+        yield make_put_requests(groups, parents, **options)
+        return
+    done = 0
+    rounds = stage_puts(options["device"], groups, options["tier"], run=options["run"])
+    with closing(rounds):
+        for puts in rounds:
+            own_parents = list(islice(parents, done, done + len(puts))) if parents else None
+            previous = group_id(groups[done - 1][0]) if done else None
+            yield make_put_requests(puts, own_parents, previous, **options)
+            done += len(puts)
+
+
+def _check_parent_count(groups: Sequence[object], parents: Sequence[object] | None) -> None:
+    if parents is not None and len(parents) != len(groups):
+        raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")

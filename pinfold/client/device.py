@@ -4,14 +4,21 @@ and the blocks of the device path (`backends/device/`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import define
 
 from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums, fastest_checksum_name
-from pinfold.client.buffers import Buffer, ReadTarget, make_source_blocks, to_host_buffers
-from pinfold.core.ids import GroupId, Layout, NodeName, Peer, Tier
+from pinfold.client.buffers import (
+    Buffer,
+    ReadTarget,
+    is_tensor,
+    make_source_blocks,
+    to_host_buffers,
+)
+from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, Tier, group_id
 
 if TYPE_CHECKING:
     from pinfold.backends.device.segments import Segments
@@ -19,6 +26,8 @@ if TYPE_CHECKING:
 
 DEVICE_PATH_BYTES_MIN: Final = 4 * 2**20
 """For a smaller call, copying and hashing on the host takes no longer than launching kernels."""
+Puts = Sequence[tuple[Key, Sequence[Any]]]
+"""Groups to store, each as its key and its blocks."""
 
 
 class DeviceTarget(ReadTarget):
@@ -69,6 +78,35 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
     return device.checksum_of(group) or (
         DEVICE_CHECKSUM if tier is Tier.HBM else fastest_checksum_name()
     )
+
+
+def stage_puts(
+    device: LocalDevice | None, puts: Puts, tier: Tier, *, run: int = 1, checksum: str = ""
+) -> Generator[Puts, None, None]:
+    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
+
+    The puts of a round must have ended before the next is requested, or the generator is closed.
+    """
+
+    def is_for_device_path(key: Key, blocks: Sequence[Any]) -> bool:
+        # Anything else is left to `make_put_request`, which also reports what is invalid.
+        if not (isinstance(key, Key) and _starts_with_cuda_tensor(blocks)):
+            return False
+        algorithm = checksum or choose_checksum(device, group_id(key), tier)
+        return len(blocks) == key.blocks and algorithm == "xxh3"
+
+    if puts and type(run) is int and run > 0 and all(starmap(is_for_device_path, puts)):
+        from pinfold.client.device_puts import iter_staged_rounds
+
+        yield from iter_staged_rounds(puts, run)
+    else:
+        yield puts
+
+
+def _starts_with_cuda_tensor(blocks: Any) -> bool:
+    while isinstance(blocks, list | tuple) and blocks:
+        blocks = blocks[0]
+    return is_tensor(blocks) and bool(blocks.is_cuda) and blocks.dim() > 0
 
 
 def prepare_payload(

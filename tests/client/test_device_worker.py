@@ -109,7 +109,7 @@ def list_pieces(blocks_by_chunk):
     return [Piece(0, 0, blocks) for blocks in blocks_by_chunk]
 
 
-@pytest.fixture(name="cluster", scope="module")
+@pytest.fixture(name="cluster")
 def cluster_fixture():
     values = {"node.dram": "16MiB", "node.ssd": "0"}
     with LocalCluster(ClusterOptions(("n1",), stores=(), values=values)) as cluster:
@@ -122,8 +122,6 @@ def make_worker_fixture(path, cluster):
     with ExitStack() as stack:
         yield lambda content: stack.enter_context(closing(Worker(path, cluster.endpoint, content)))
     wait_until(lambda: not path.registered, "the registrations have ended with the workers")
-    with pinfold.connect(cluster.endpoint) as cache:
-        cache.await_purged(cache.purge("t").purge)
 
 
 @pytest.fixture(name="reader")

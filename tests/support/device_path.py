@@ -19,7 +19,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from pinfold.backends.device import availability, driver, registration
+from pinfold.backends.device import availability, driver, registration, staging
 from tests.support.cuda_double import IS_REAL, LOCK, DeviceTensor, Stream, make_gpu
 
 DEVICE = torch.device("cuda", 0)
@@ -27,14 +27,18 @@ BUFFER_BYTES = 96 * 1_024
 PIECE_BYTES = 2**21 if IS_REAL else 2**15
 KERNELS = "_sum_each_kib", "_walk_sums", "_copy_segments"
 RELAXED = 2
+READ_ONLY = 8
 CUDA_ERROR_NOT_SUPPORTED = 801
 
 
-def is_mapped(address):
-    spans = [
-        line.split()[0].split("-") for line in Path("/proc/self/maps").read_text().splitlines()
-    ]
-    return any(int(start, 16) <= address < int(end, 16) for start, end in spans)
+def find_access(address):
+    """Return the permissions of the mapping at an address, or "" if there is none."""
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        span, access, *_ = line.split()
+        start, end = span.split("-")
+        if int(start, 16) <= address < int(end, 16):
+            return access
+    return ""
 
 
 class FakeDriverLibrary:
@@ -77,14 +81,15 @@ class FakeDriverLibrary:
             for start, length in self._regions.items()
         )
         self._gpu.require(not overlaps, "registrations overlap")
-        self._gpu.require(flags & 8, "a read-only mapping is registered for writing")
-        self._gpu.require(is_mapped(address + size - 1), "a registration exceeds its mapping")
+        is_read_only = "w" not in find_access(address)
+        self._gpu.require(bool(flags & READ_ONLY) == is_read_only, "a mapping has another access")
+        self._gpu.require(find_access(address + size - 1), "a registration exceeds its mapping")
         self._regions[address] = size
         return 0
 
     def cuMemHostUnregister(self, address):  # noqa: N802
         self._check_thread()
-        self._gpu.require(is_mapped(address), "registered memory was unmapped")
+        self._gpu.require(find_access(address), "registered memory was unmapped")
         del self._regions[address]
         return 0
 
@@ -121,6 +126,8 @@ class DevicePath:
         pytest.importorskip("triton", reason="needs Triton: make transformers")
         self.gpu = make_gpu(patch)
         self.registered = {}
+        """The sizes of the registered pieces of nodes' memory, by address."""
+        self.staging = {}
         self.copies = []
         """The size of each copy, also those of tables."""
         self.free_bytes = 2**34
@@ -130,7 +137,11 @@ class DevicePath:
         patch.setattr(availability, "_logged_reasons", set())
         patch.setattr(availability, "BUFFER_BYTES", BUFFER_BYTES)
         patch.setattr(registration, "PIECE_BYTES", PIECE_BYTES)
+        patch.setattr(staging, "PIECE_BYTES", PIECE_BYTES)
+        patch.setattr(staging, "STAGING_BYTES", 2 * PIECE_BYTES)
+        patch.setattr(staging, "_areas", [])
         patch.setattr("pinfold.client.shared_memory.DEVICE_PATH_BYTES_MIN", 1)
+        patch.setattr("pinfold.client.device_puts.DEVICE_PATH_BYTES_MIN", 1)
         if not IS_REAL:
             self._replace_device(patch)
         self._watch_driver(patch)
@@ -171,11 +182,11 @@ class DevicePath:
     def _watch_driver(self, patch):
         real = SimpleNamespace(**vars(driver.Driver))
 
-        def register(owner, address, size):
+        def register(owner, address, size, *, is_writable):
             if not self.can_register:
                 driver._call(fail_to_register)
-            real.register(owner, address, size)
-            self.registered[address] = size
+            real.register(owner, address, size, is_writable=is_writable)
+            (self.staging if is_writable else self.registered)[address] = size
 
         def fail_to_register():
             return CUDA_ERROR_NOT_SUPPORTED
@@ -220,6 +231,8 @@ def raise_out_of_memory(*_, **__):
 def device_path_fixture(monkeypatch):
     path = DevicePath(monkeypatch)
     yield path
+    for area in staging._areas:
+        area.registration._unregister()  # a process keeps its own area for good
     assert path.gpu.broken_rules == []
 
 

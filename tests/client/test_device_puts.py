@@ -1,0 +1,172 @@
+"""Puts of device tensors, which the device gathers and hashes."""
+
+import asyncio
+from contextlib import ExitStack
+
+import pytest
+
+pytest.importorskip("torch", reason="needs torch: make torch")
+
+import torch
+
+import pinfold
+from pinfold import Key, Layout, LocalCache, Tier
+from pinfold.backends import tensors
+from pinfold.backends.device import staging
+from pinfold.client import chains, device_puts
+from pinfold.core.ids import group_id
+from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from tests.support.device_path import (
+    device_path_fixture,  # noqa: F401
+    draw_bytes,
+    list_fallbacks,
+)
+
+BLOCK_BYTES = 6_553
+"""Not a multiple of a word."""
+GROUPS = 7
+DATA = draw_bytes(GROUPS, 2, BLOCK_BYTES)
+KEYS = [Key("t", "m", "1", Layout(), str(number), 2) for number in range(GROUPS)]
+
+
+@pytest.fixture(autouse=True)
+def make_five_groups_fit(path, monkeypatch):
+    monkeypatch.setattr(staging, "PIECE_BYTES", 2**15)
+    monkeypatch.setattr(staging, "STAGING_BYTES", 2**16)
+    path.get_copier()
+
+
+@pytest.fixture(name="cache")
+def cache_fixture():
+    with LocalCache("16MiB") as cache:
+        yield cache
+
+
+@pytest.fixture(name="host_downloads")
+def host_downloads_fixture(monkeypatch):
+    downloads = []
+    download_blocks = tensors.download_blocks
+
+    def record(blocks, *options):
+        downloads.append(len(blocks))
+        return download_blocks(blocks, *options)
+
+    monkeypatch.setattr(tensors, "download_blocks", record)
+    return downloads
+
+
+def make_chunks(path):
+    return [list(group) for group in path.make_tensor(DATA)]
+
+
+def list_intact(cache):
+    """Read on the host, which verifies the device's checksums with `xxhash`."""
+    results = zip(cache.get_many(KEYS), DATA, strict=True)
+    return [
+        number
+        for number, (got, group) in enumerate(results)
+        if not isinstance(got, pinfold.CallFailed) and b"".join(got.data) == group.numpy().tobytes()
+    ]
+
+
+@pytest.mark.parametrize(("run", "runs"), [(1, [1] * 7), (3, [1, 3, 3]), (32, [2, 5])])
+def test_chain_is_stored_in_rounds_of_whole_runs(path, cache, host_downloads, run, runs):
+    chunks = make_chunks(path)
+    assert [done.created for done in cache.store_chain(KEYS, chunks, run=run)] == [True] * GROUPS
+    assert list_intact(cache) == list(range(GROUPS))
+    copies = [route.copy for route in cache.locate_chain(KEYS)]
+    assert sorted(map(copies.count, set(copies))) == runs
+    assert host_downloads == []
+    assert sum(path.staging.values()) == 2**16
+
+
+def test_rounds_keep_parents_and_neighbors(path):
+    parents = [None] * 6 + [KEYS[0]]
+    options = {"keep_pin": False, "device": None, "tier": Tier.DRAM, "run": 1}
+    rounds = chains.iter_put_rounds(zip(KEYS, make_chunks(path), strict=True), parents, **options)
+    _, last = [[(each.op.spec.parent, each.op.beside) for each in puts] for puts in rounds]
+    assert last == [(None, group_id(KEYS[4])), (group_id(KEYS[0]), None)]
+
+
+def test_put_follows_the_callers_queued_work(path, cache, host_downloads):
+    ready = path.make_tensor(DATA[0])
+    source = path.make_tensor(DATA[1])
+    path.gpu.delay()
+    source.copy_(ready)
+    cache.put_cache(KEYS[0], [(source[0, :4_000], source[0, 4_000:]), source[1]])
+    assert (list_intact(cache), host_downloads) == ([0], [])
+
+
+@pytest.mark.processes
+def test_asyncio_puts_use_the_device(path, host_downloads):
+    chunks = make_chunks(path)
+
+    async def store(endpoint):
+        async with pinfold.connect_async(endpoint) as cache:
+            await cache.put_cache(KEYS[0], chunks[0])
+            return await cache.store_chain(KEYS, chunks[1:], start=1, run=2)
+
+    options = ClusterOptions(("n1",), stores=(), values={"node.dram": "16MiB", "node.ssd": "0"})
+    with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
+        assert len(asyncio.run(store(cluster.endpoint))) == GROUPS - 1
+        assert (list_intact(cache), host_downloads) == (list(range(GROUPS)), [])
+
+
+def test_invalid_last_group_stores_nothing(path, cache):
+    chunks = make_chunks(path)
+    typed = Key("t", "m", "1", Layout("int16"), "typed", 2)
+    wrong = [path.make_tensor(torch.ones(512))] * 2
+    for key, blocks in (KEYS[-1], chunks[-1][:1]), (typed, wrong):
+        with pytest.raises(ValueError, match=r"were given|dtype"):
+            cache.put_many([*zip(KEYS[:-1], chunks, strict=False), (key, blocks)])
+    assert list_intact(cache) == []
+
+
+@pytest.mark.parametrize("leased_bytes", [1, 2**16])
+def test_put_beside_another_call_leaves_its_memory_alone(path, cache, host_downloads, leased_bytes):
+    area = staging.get_staging_area(path.get_copier().driver)
+    with area.lease(leased_bytes) as space:
+        cache.store_chain(KEYS, make_chunks(path))
+        assert not any(area.memory[space.start : space.stop])
+    assert list_intact(cache) == list(range(GROUPS))
+    assert bool(host_downloads) == (leased_bytes == 2**16)
+
+
+def test_lease_is_the_first_stretch_that_suffices_or_else_the_longest(path):
+    area = staging.StagingArea(path.get_copier().driver, 6 * 2**15)
+    with ExitStack() as stack:
+        with area.lease(1):
+            stack.enter_context(area.lease(2**15 + 1))
+        spaces = [stack.enter_context(area.lease(size)) for size in (2**20, 1, 1)]
+    assert spaces == [range(3 * 2**15, 6 * 2**15), range(2**15), range(0)]
+    with area.lease(2**20) as space:
+        assert len(space) == 6 * 2**15
+
+
+def test_host_takes_over_in_the_middle_of_a_call(path, cache, host_downloads, caplog, monkeypatch):
+    download = device_puts._download
+
+    def download_and_fill_the_device(*arguments):
+        staged = download(*arguments)
+        path.can_allocate = False
+        return staged
+
+    monkeypatch.setattr(device_puts, "_download", download_and_fill_the_device)
+    cache.store_chain(KEYS, make_chunks(path))
+    assert list_intact(cache) == list(range(GROUPS))
+    assert sum(host_downloads) == 2 * 2
+    assert list_fallbacks(caplog) == ["device memory is exhausted"]
+
+
+def test_other_puts_stay_on_the_host(path, cache, monkeypatch):
+    chunks = make_chunks(path)
+    assert cache.put_cache(KEYS[0], chunks[0], checksum="crc32").created
+    assert cache.get_cache(KEYS[0]).checksum == "crc32"
+    [pinned] = cache.put_many([(KEYS[1], chunks[1])], keep_pin=True)
+    cache.unpin_cache(pinned.hold)
+    cache.put_cache(KEYS[2], [chunks[2][0], DATA[2, 1]])
+    cache.put_cache(KEYS[3], [(chunks[3][0],), path.make_tensor(DATA[3].T.contiguous())[:, 1]])
+    monkeypatch.setattr(device_puts, "DEVICE_PATH_BYTES_MIN", 2 * BLOCK_BYTES + 1)
+    cache.put_cache(KEYS[4], chunks[4])
+    assert list_intact(cache) == list(range(5))
+    assert path.copies == []
