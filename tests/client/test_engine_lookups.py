@@ -117,12 +117,43 @@ def test_own_store_is_missed_unless_a_later_lookup_has_found_all_of_it(
 
 def test_lookup_counts_as_running_until_it_ends(shared):
     lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
-    result = Future()
-    lookup.submit(SimpleNamespace(submit=lambda _: result))
+    lookup.submit(SimpleNamespace(submit=lambda _: Future()))
     assert lookup.is_pending()
-    assert shared.running == {result}
-    result.set_result(None)
+    assert shared.running == {lookup.result}
+    lookup.run()
     assert not shared.running
+
+
+def test_lookup_ends_with_its_cancelled_task(shared):
+    lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
+    task = Future()
+    lookup.submit(SimpleNamespace(submit=lambda _: task))
+    task.cancel()
+    assert lookup.result.cancelled()
+    lookup.run()
+    assert (lookup.answers, shared.running) == ({}, set())
+
+
+def test_hit_is_known_before_its_pins_are_committed(cache, shared, monkeypatch):
+    store(cache, CHAIN)
+    lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
+    pin = shared.chunks.pin
+    seen = []
+
+    def look_and_pin(*arguments):
+        seen.append((lookup.is_pending(), lookup.hit_tokens, cache.status().holds))
+        pin(*arguments)
+
+    monkeypatch.setattr(shared.chunks, "pin", look_and_pin)
+    lookup.run()
+    assert seen == [(False, len(CHAIN), 0)]
+    assert cache.status().holds
+
+
+def test_error_in_a_lookup_reaches_the_engine(shared, monkeypatch):
+    monkeypatch.setattr(shared.chunks, "locate", None)
+    with pytest.raises(TypeError):
+        look_up(shared, FULL).is_pending()
 
 
 def test_hit_is_not_shared_with_another_adapter(cache, shared):
@@ -207,7 +238,6 @@ def test_known_runs_are_bounded_and_keep_the_latest():
 
 def test_queued_lookup_expires_only_without_progress(shared, monkeypatch, caplog):
     queued = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
-    queued.result = Future()
     shared.chunks.probe([number.to_bytes(16) for number in range(4_000)])
     monkeypatch.setattr(lookups, "monotonic", lambda: queued.started_s + 3)
     assert queued.is_pending()
@@ -230,8 +260,7 @@ def test_time_for_hashing_keys_does_not_expire_a_lookup(shared, monkeypatch):
     monkeypatch.setattr(lookups, "monotonic", lambda: clock.now_s)
     monkeypatch.setattr(lookups, "compute_sibling_ids", hash_slowly)
     lookup = Lookup(shared, "request", TEMPLATE, FULL, len(CHAIN), is_first=True)
-    lookup.result = Future()
-    lookup.run()
+    lookup._find_hit()
     assert lookup.is_pending()
     clock.now_s += 2
     assert not lookup.is_pending()
