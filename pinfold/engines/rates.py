@@ -28,6 +28,12 @@ PROBE_S: Final = PROBE_SHARE * PROBE_INTERVAL_MAX_S
 PROBE_OUTDATED_S: Final = 8.0
 """An older probe no longer shows that its source is still slow."""
 SOURCES_MAX: Final = 1_024
+IDLE_LOSS_S_MAX: Final = 0.002
+"""What a load may cost a request that has the engine to itself. This is about the timers' noise."""
+SHORT_PROMPT_TOKENS: Final = 64
+"""On a GPU, a prompt of up to this length takes the minimum time of a step."""
+FIXED_COST_AGE_S: Final = 60.0
+"""No probe measures a load's fixed cost, so a hit is loaded again after this time."""
 
 
 class LoadSample(NamedTuple):
@@ -61,10 +67,29 @@ class _History:
             self.best_chunk_s = min(each.seconds / each.chunks for each in self._samples)
 
 
+class _FixedCost:
+    """How much longer the latest loads delayed their requests than their source's rate predicts."""
+
+    def __init__(self) -> None:
+        self._samples_s = deque[float](maxlen=SAMPLES)
+        self._measured_s = -inf
+
+    def add(self, cost_s: float, now_s: float) -> None:
+        # A longer delay is a stall, or the time of a source that has no rate yet.
+        self._samples_s.append(min(max(0.0, cost_s), SHORT_LOAD_S))
+        self._measured_s = now_s
+
+    def estimate_s(self, now_s: float) -> float:
+        is_known = len(self._samples_s) == SAMPLES and now_s < self._measured_s + FIXED_COST_AGE_S
+        return min(self._samples_s) if is_known else 0.0
+
+
 @define
 class _Source:
     histories: dict[int, dict[int, _History]] = field(factory=lambda: defaultdict(dict))
     """By worker and size class."""
+    fixed_costs: dict[int, _FixedCost] = field(factory=lambda: defaultdict(_FixedCost))
+    """By size class."""
     timed_out_workers: set[int] = field(factory=set)
     """Those that have not probed the source successfully since a timeout."""
     probed_s: float = -inf
@@ -83,6 +108,7 @@ class Rates:
 
     def __init__(self) -> None:
         self._token_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
+        self._short_prompts_s = deque[float](maxlen=SAMPLES)
         self._sources: dict[str, _Source] = {}
         self._workers: set[int] = set()
         self._running: dict[str, Mapping[str, int]] = {}
@@ -99,6 +125,34 @@ class Rates:
             return inf
         longer = [size for size in self._token_s if size >= context_tokens.bit_length()]
         return tokens * median_low(self._token_s[min(longer, default=max(self._token_s))])
+
+    def record_lone_prefill(self, tokens: int, seconds: float) -> None:
+        """Also call this for a prompt that has shared no step with another request."""
+        if tokens <= SHORT_PROMPT_TOKENS:
+            self._short_prompts_s.append(seconds)
+
+    def estimate_saved_s(self, hit_tokens: int, context_tokens: int, rest_tokens: int) -> float:
+        """Return how much a hit shortens a lone prefill. Even a short rest takes a whole step."""
+        if not self._token_s:
+            return inf
+        step_s = min(self._short_prompts_s, default=0.0)
+        whole_s = self.estimate_prefill_s(hit_tokens + rest_tokens, context_tokens)
+        rest_s = self.estimate_prefill_s(rest_tokens, context_tokens)
+        return max(step_s, whole_s) - max(step_s, rest_s)
+
+    def record_lone_load(self, load: Mapping[str, int], delay_s: float, now_s: float) -> None:
+        """Note how long a load has delayed the only request of an engine, after its samples."""
+        cost_s = delay_s - self.estimate_load_s(load)
+        for each in self._list_fixed_costs(load):
+            each.add(cost_s, now_s)
+
+    def estimate_fixed_s(self, load: Mapping[str, int], now_s: float) -> float:
+        """Return what `estimate_load_s` omits: latency, the upload, and the engine's own steps."""
+        return max([each.estimate_s(now_s) for each in self._list_fixed_costs(load)], default=0.0)
+
+    def _list_fixed_costs(self, load: Mapping[str, int]) -> list[_FixedCost]:
+        size = sum(load.values()).bit_length()
+        return [self._sources[name].fixed_costs[size] for name in load if name in self._sources]
 
     def record_load(self, sample: LoadSample) -> None:
         self._workers.add(sample.worker)

@@ -27,6 +27,7 @@ from tests.support.device_path import (
     draw_bytes,
     list_fallbacks,
 )
+from tests.support.processes import SHORT_INTERVALS, SHORT_LEASE
 from tests.support.waiting import wait_until
 
 KV = draw_bytes(3, 2, 2, 15, 128).view(torch.int16)
@@ -67,7 +68,11 @@ def host_reads_fixture(monkeypatch):
 
 @pytest.fixture(name="cluster")
 def cluster_fixture():
-    values = {"node.dram": "16MiB", "node.ssd": "0"}
+    values = SHORT_INTERVALS | {
+        "node.dram": "16MiB",
+        "node.ssd": "0",
+        "directory.node_lease": SHORT_LEASE,
+    }
     with LocalCluster(ClusterOptions(("n1",), stores=(), values=values)) as cluster:
         yield cluster
 

@@ -26,6 +26,7 @@ from tests.support.device_path import (
     draw_bytes,
     list_fallbacks,
 )
+from tests.support.processes import SHORT_INTERVALS, SHORT_LEASE
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.processes
@@ -111,7 +112,11 @@ def list_pieces(blocks_by_chunk):
 
 @pytest.fixture(name="cluster")
 def cluster_fixture():
-    values = {"node.dram": "16MiB", "node.ssd": "0"}
+    values = SHORT_INTERVALS | {
+        "node.dram": "16MiB",
+        "node.ssd": "0",
+        "directory.node_lease": SHORT_LEASE,
+    }
     with LocalCluster(ClusterOptions(("n1",), stores=(), values=values)) as cluster:
         yield cluster
 

@@ -1,5 +1,7 @@
 """When an engine recomputes a hit. `tests/engines/test_vllm_recompute.py` runs the real engine."""
 
+from math import inf
+
 import pytest
 
 from pinfold.engines.rates import SOURCES_MAX, LoadSample, Rates, is_load_too_slow
@@ -136,3 +138,32 @@ def test_least_recently_measured_source_is_forgotten():
     for number in [*range(SOURCES_MAX), 0, SOURCES_MAX]:
         record_loads([1] * 3, rates, str(number))
     assert [rates.estimate_load_s({name: 8}) for name in "012"] == [1, 0, 1]
+
+
+def test_hit_saves_nothing_below_the_time_of_a_step():
+    rates = Rates()
+    assert rates.estimate_saved_s(256, 256, 4) == inf
+    rates.record_prefill(4_000, 1)
+    assert rates.estimate_saved_s(256, 256, 4) == 256
+    for tokens, seconds in (64, 500), (65, 1), (4, 400):
+        rates.record_lone_prefill(tokens, seconds)
+    saved = [rates.estimate_saved_s(hit, hit, rest) for hit, rest in [(256, 4), (996, 4), (9, 400)]]
+    assert saved == [0, 600, 9]
+
+
+def test_fixed_cost_is_the_least_of_three_delays_beyond_the_rate():
+    rates = record_loads([1] * 3)
+    costs = []
+    for delay_s in 1.031_25, 1.015_625, 9, 9, 9, 0.5:
+        rates.record_lone_load(LOAD, delay_s, now_s=0)
+        costs.append(rates.estimate_fixed_s(LOAD, now_s=0))
+    assert costs == [0, 0, 0.015_625, 0.015_625, 0.05, 0]
+
+
+def test_fixed_cost_belongs_to_a_source_and_a_size_and_expires():
+    rates = record_loads([1] * 3, record_loads([1] * 3), "dram")
+    for _ in range(3):
+        rates.record_lone_load(LOAD, 9, now_s=100)
+    loads = {"ssd": 15}, {"ssd": 4, "dram": 4, "new": 1}, {"ssd": 16}, {"dram": 8}, {"new": 8}
+    assert [rates.estimate_fixed_s(load, now_s=100) for load in loads] == [0.05, 0.05, 0, 0, 0]
+    assert [rates.estimate_fixed_s(LOAD, now_s) for now_s in (159, 160)] == [0.05, 0]

@@ -1,5 +1,8 @@
 """Recomputes a hit instead of loading it, if its source has timed out or is clearly slower.
 
+On a busy engine, a load may take longer than its prefill, because it leaves the device to other
+requests. A request that has a GPU to itself loads only if that shortens its own wait.
+
 The scheduler times its prefills, and the workers report the times and timeouts of their loads. To
 notice a recovery, the workers fetch a few declined chunks in the background and discard them: a
 probe. The specification has the rules in "vLLM slow hits".
@@ -10,13 +13,20 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from attrs import define
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
+from vllm.platforms import current_platform
 
 from pinfold.engines.queueing import Allowance
-from pinfold.engines.rates import PROBE_SHARE, SHORT_LOAD_S, LoadSample, is_load_too_slow
+from pinfold.engines.rates import (
+    IDLE_LOSS_S_MAX,
+    PROBE_SHARE,
+    SHORT_LOAD_S,
+    LoadSample,
+    is_load_too_slow,
+)
 from pinfold.engines.source_log import SourceLog
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
@@ -51,6 +61,14 @@ class _Prefill:
     """The tokens of all requests in the same steps."""
 
 
+class _LoneLoad(NamedTuple):
+    """The load of the engine's only request."""
+
+    request: str
+    load: Mapping[str, int]
+    started_s: float
+
+
 class RecomputePolicy:
     """Watches the scheduler that is constructing the connector."""
 
@@ -62,6 +80,9 @@ class RecomputePolicy:
         self.rates = manager.rates
         self._source_log = SourceLog(self.rates, log)
         self._prefills: dict[str, _Prefill] = {}
+        self._lone_load: _LoneLoad | None = None
+        # On a CPU, even one chunk's prefill takes far longer than the fixed cost of a load.
+        self._counts_fixed_costs = not current_platform.is_cpu()
         self._declined_tokens: dict[str, int] = {}
         """Those of this step, by request. A request may still be held, or fail to get blocks."""
         self._probes: list[Transfer] = []
@@ -92,7 +113,10 @@ class RecomputePolicy:
             sources = self._manager.find_hit_sources(request, start, end) if end > start else {}
         load = Counter(sources.values())
         prefill_s = self.rates.estimate_prefill_s(end - start, end)
-        if self._would_arrive_late(request, load, prefill_s, end):
+        is_handoff = self._manager.get_request_lookup_record(request).handoff is not None
+        if is_handoff:
+            pass  # a decoding engine is not meant to compute prompts
+        elif self._would_arrive_late(request, load, prefill_s, end):
             end = start
             # A source that is slow only beside other loads needs no probe, as those measure it.
             if is_load_too_slow(self.rates.estimate_load_s(load), prefill_s):
@@ -100,8 +124,12 @@ class RecomputePolicy:
                 self._source_log.note_slow_load(load, prefill_s, monotonic())
             else:
                 self._source_log.note_busy_link(load, prefill_s, monotonic())
+        elif self._would_delay_lone_request(request, load, start, end):
+            end = start
+            self._add_probes(request, sources)  # which are not worth waiting for
         if suspects:
-            self._start_probes(request, suspects, start, hit_tokens)
+            self._await_outdated_probes(suspects, start, hit_tokens)
+            self._add_probes(request, suspects)
             if not self._awaited_probes.keys().isdisjoint(suspects.values()):
                 return None
         self._declined_tokens[request] = start + hit_tokens - end
@@ -110,22 +138,53 @@ class RecomputePolicy:
     def _would_arrive_late(
         self, request: str, load: Mapping[str, int], prefill_s: float, context_tokens: int
     ) -> bool:
-        if self._manager.get_request_lookup_record(request).handoff:
-            return False  # a decoding engine is not meant to compute prompts
         queued_tokens = self._manager.places.count_other_queued_tokens(request)
         queue_s = self.rates.estimate_prefill_s(queued_tokens, context_tokens)
-        return is_load_too_slow(self.rates.estimate_shared_load_s(load), prefill_s, queue_s)
+        load_s = self.rates.estimate_shared_load_s(load)
+        fixed_s = self.rates.estimate_fixed_s(load, monotonic())
+        return is_load_too_slow(load_s + fixed_s, prefill_s, queue_s)
 
-    def _start_probes(
-        self, request: str, suspects: Mapping[bytes, str], start: int, hit_tokens: int
+    def _would_delay_lone_request(
+        self, request: str, load: Mapping[str, int], start: int, end: int
+    ) -> bool:
+        if not self._has_lone_request():
+            return False
+        tokens = self._scheduler.requests[request].num_tokens
+        saved_s = self.rates.estimate_saved_s(end - start, end, max(1, tokens - end))
+        load_s = self.rates.estimate_load_s(load) + self.rates.estimate_fixed_s(load, monotonic())
+        return load_s > saved_s + IDLE_LOSS_S_MAX
+
+    def _has_lone_request(self) -> bool:
+        return self._counts_fixed_costs and self._scheduler.get_num_unfinished_requests() == 1
+
+    def start_load(self, request: str, load: Mapping[str, int]) -> None:
+        if self._has_lone_request():
+            self._lone_load = _LoneLoad(request, load, monotonic())
+
+    def _time_lone_load(self, scheduler_output: Any, now_s: float) -> None:
+        """A load delays its request until the step that computes the rest of the prompt."""
+        lone = self._lone_load
+        if lone is None:
+            return
+        if not self._has_lone_request() or lone.request not in self._scheduler.requests:
+            self._lone_load = None
+        elif lone.request in scheduler_output.num_scheduled_tokens:
+            self._lone_load = None
+            self.rates.record_lone_load(lone.load, now_s - lone.started_s, now_s)
+
+    def _await_outdated_probes(
+        self, suspects: Mapping[bytes, str], start: int, hit_tokens: int
     ) -> None:
-        now_s = monotonic()
-        for source, count in Counter(suspects.values()).items():
+        for source in set(suspects.values()):
             # Only hits start probes, so the first one after a pause would miss a recovery.
-            if self.rates.is_probe_outdated(source, now_s):
+            if self.rates.is_probe_outdated(source, monotonic()):
                 prefill_s = self.rates.estimate_prefill_s(hit_tokens, start + hit_tokens)
                 wait_s = min(max(SHORT_LOAD_S, PROBE_SHARE * prefill_s), PROBE_WAIT_MAX_S)
                 self._awaited_probes[source] = self._manager.places.make_allowance(wait_s)
+
+    def _add_probes(self, request: str, suspects: Mapping[bytes, str]) -> None:
+        now_s = monotonic()
+        for source, count in Counter(suspects.values()).items():
             if size := self.rates.take_probe_size(source, count, now_s):
                 chunks = [chunk for chunk in suspects if suspects[chunk] == source]
                 self._probes.append(self._manager.prepare_probe(request, chunks[:size]))
@@ -138,6 +197,7 @@ class RecomputePolicy:
     def start_step(self, scheduler_output: Any) -> list[Transfer]:
         """Time the step's new prompts, and return its probes."""
         now_s = monotonic()
+        self._time_lone_load(scheduler_output, now_s)
         for new in scheduler_output.scheduled_new_reqs:
             tokens = self._scheduler.requests[new.req_id].num_tokens - new.num_computed_tokens
             self._prefills[new.req_id] = _Prefill(now_s, tokens)
@@ -158,6 +218,8 @@ class RecomputePolicy:
                 if prefill.computed_tokens >= prefill.tokens:
                     elapsed_s = monotonic() - self._prefills.pop(request).started_s
                     self.rates.record_prefill(prefill.tokens, elapsed_s / prefill.engine_tokens)
+                    if prefill.engine_tokens == prefill.computed_tokens:
+                        self.rates.record_lone_prefill(prefill.tokens, elapsed_s)
             elif request not in self._scheduler.requests:
                 del self._prefills[request]
         return update(scheduler_output, *args, **kwargs)
