@@ -42,7 +42,7 @@ def stop_before_call(owner, name, number):
 
 def put(cache, key, is_local):
     if is_local:
-        jobs.SLAB_PIECE_BYTES = MIB
+        jobs.count_copy_bytes_max = lambda: MIB
     stop_before_call(*((ctypes, "memmove") if is_local else (Channel, "_send_frame")), 4)
     cache.put_cache(key, [WRITTEN * (WRITE_BYTES // 8)], timeout_ms=1_500)
 
