@@ -13,10 +13,11 @@ With `device="cpu"` the same code runs without a device.
 
 from __future__ import annotations
 
+import ctypes
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, repeat
 from threading import Lock
 from typing import Any, Final, Protocol
 
@@ -49,11 +50,15 @@ try:
     from pinfold.backends.tensors import (
         Streams,
         allocate_host_bytes,
+        count_bytes,
+        gather_blocks,
+        join_unpadded_blocks,
         make_copy_stream,
-        pack_tensor,
+        merge_adjacent_tensors,
         record_cuda_event,
         scatter_blocks,
         split_bytes_by_tensor_sizes,
+        split_into_regions,
         use_cuda_stream,
         wait_for_cuda_stream,
     )
@@ -66,6 +71,9 @@ _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
 STAGING_BYTES: Final = 32 * 2**20
 """The size of the pinned staging buffer of each direction. Larger copies are split."""
+
+SUM_BYTES: Final = 8
+"""The size of one slot's sum in the GPU checksum."""
 
 DEVICE_TIMEOUT_S: Final = 10.0
 """A device is lost if a copy takes longer than this. A copy normally takes milliseconds."""
@@ -162,6 +170,7 @@ class HbmTier(VolatileTier):
             torch_device = torch.device(device)
             on_device = torch_device.type != "cpu"
             self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=torch_device)
+            self._slab_words = _view_slots_as_words(self._slab)
             self.device = self._slab.device
             self._gpu = self.device if on_device else None
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
@@ -199,7 +208,7 @@ class HbmTier(VolatileTier):
         The caller may reuse its tensors on return, however late the write runs.
         """
         tensors = [part for parts in blocks for part in parts]
-        sizes = [sum(part.nbytes for part in parts) for parts in blocks]
+        sizes = list(map(count_bytes, blocks))
         if (
             self._loss_reason
             or not all(sizes)
@@ -211,10 +220,9 @@ class HbmTier(VolatileTier):
                 scratch = torch.empty(
                     sum(map(_round_up_to_slot, sizes)), dtype=torch.uint8, device=self.device
                 )
-                flats = _get_block_views(scratch, sizes)
-                for flat, parts in zip(flats, blocks, strict=True):
-                    for region, part in split_bytes_by_tensor_sizes(flat, parts):
-                        pack_tensor(region, part)
+                joined = join_unpadded_blocks(blocks, SLOT_BYTES)
+                gather_blocks(_get_block_views(scratch, list(map(count_bytes, joined))), joined)
+                flats = split_into_regions(scratch, list(map(_round_up_to_slot, sizes)), sizes)
                 buffers = tuple(DeviceBuffer(flat, self._download.use_stream) for flat in flats)
                 return buffers, self._checksum_blocks(scratch, sizes)
         except torch.OutOfMemoryError:
@@ -241,32 +249,31 @@ class HbmTier(VolatileTier):
         try:
             with streams.make_current_and_sync_on_exit():
                 scratch = torch.cat(_get_slot_range_views(slab, stored.instance))
-                flats = _get_block_views(scratch, sizes)
+                flats = _get_block_views(scratch, _join_unpadded_sizes(sizes))
                 if self._checksum_blocks(scratch, sizes) != expected:
                     return False
-                if len(targets) != len(flats):
-                    flats = [scratch if scratch.nbytes == sum(sizes) else torch.cat(flats)]
-                scatter_blocks(flats, targets)
+                if len(targets) != len(sizes) and len(flats) > 1:
+                    flats = [torch.cat(flats)]
+                scatter_blocks(flats, join_unpadded_blocks(targets, SLOT_BYTES))
         except torch.OutOfMemoryError:
             return False
         return True
 
     def _checksum_blocks(self, slots: Any, sizes: Sequence[int]) -> tuple[int, ...]:
         """Return the GPU checksums of the blocks in consecutive slots. Uses the current stream."""
-        sums = self._checksum_slots(slots)
+        sums = self._checksum_slots(_view_slots_as_words(slots))
         if self._gpu is not None:
             wait_for_cuda_stream(_cuda.current_stream(self._gpu))  # `cpu` would spin meanwhile
         return _hash_block_sums(sums.cpu(), sizes)
 
-    def _checksum_slots(self, slots: Any) -> Any:
+    def _checksum_slots(self, words: Any) -> Any:
         """Compute the per-slot sums of the GPU checksum (`dot63`) on the device.
 
         The slots are processed in batches to bound temporary memory.
         """
-        words = slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
-        return torch.cat(
-            [(part * self._weights).sum(1) for part in words.split(STAGING_BYTES // SLOT_BYTES)]
-        )
+        batch_slots = STAGING_BYTES // SLOT_BYTES
+        batches = words.split(batch_slots) if words.shape[0] > batch_slots else [words]
+        return _concatenate([(batch * self._weights).sum(1) for batch in batches])
 
     def write(
         self,
@@ -288,13 +295,15 @@ class HbmTier(VolatileTier):
         self._check_instance(instance, spec)
         stored = self._get_or_create_instance(instance, spec)
         block_pieces = self._block_pieces[instance.copy, instance.slots]
-        self._stale.mark_written([piece for block in blocks for piece in block_pieces[block]])
+        pieces = [piece for block in blocks for piece in block_pieces[block]]
+        self._stale.mark_written(pieces)
         with self._upload.lock, self._run_on_stream(self._upload):
-            for block, buffer in zip(blocks, data, strict=True):
-                for source, piece in split_bytes_by_tensor_sizes(
-                    buffer.tensor, [self._slab[start:end] for start, end in block_pieces[block]]
-                ):
-                    self._upload.engine.copy(piece, source)
+            sources = merge_adjacent_tensors([buffer.tensor for buffer in data])
+            ranges = _cut_pieces(merge_adjacent_ranges(pieces), [each.nbytes for each in sources])
+            for source, own_ranges in zip(sources, ranges, strict=True):
+                targets = [self._slab[start:end] for start, end in own_ranges]
+                for region, target in split_bytes_by_tensor_sizes(source, targets):
+                    self._upload.engine.copy(target, region)
         for block, announced in zip(blocks, checksums, strict=True):
             stored.checksums[block] = announced
 
@@ -340,12 +349,12 @@ class HbmTier(VolatileTier):
             return super()._compute_checksums(stored)
         # Use the upload stream, the only one that writes to the slab.
         with self._upload.lock, self._run_on_stream(self._upload):
-            runs = _get_slot_range_views(self._slab, instance)
+            runs = [self._slab_words[first : first + count] for first, count in instance.slots]
             for pieces in filter(None, self._block_pieces[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
                     self._slab[end : _round_up_to_slot(end)].zero_()
-            sums = allocate_host_bytes(8 * spec.slots, self._gpu).view(torch.int64)
-            sums.copy_(torch.cat(list(map(self._checksum_slots, runs))), non_blocking=True)
+            sums = allocate_host_bytes(SUM_BYTES * spec.slots, self._gpu).view(torch.int64)
+            sums.copy_(_concatenate(list(map(self._checksum_slots, runs))), non_blocking=True)
         device_checksums = _hash_block_sums(sums, spec.sizes)
         if not stored.sealed_manifest:
             self._device_checksums[instance.copy, instance.slots] = device_checksums
@@ -394,7 +403,7 @@ class HbmTier(VolatileTier):
     def close(self) -> None:
         super().close()
         if not self._loss_reason:  # a lost device may still be accessing the slab
-            self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
+            self._slab = self._slab_words = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def _copy_byte_ranges(
         self, direction: _Direction, pieces: Sequence[Piece], *, to_device: bool
@@ -459,6 +468,11 @@ def _round_up_to_slot(size: int) -> int:
     return -(-size // SLOT_BYTES) * SLOT_BYTES
 
 
+def _view_slots_as_words(slots: Any) -> Any:
+    """Return a matrix with a row for each slot."""
+    return slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
+
+
 def _get_slot_range_views(slab: Any, instance: Instance) -> list[Any]:
     return [
         slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots
@@ -467,27 +481,49 @@ def _get_slot_range_views(slab: Any, instance: Instance) -> list[Any]:
 
 def _get_block_views(slots: Any, sizes: Sequence[int]) -> list[Any]:
     """Return views of the blocks in consecutive slots, and zero the padding after each block."""
-    regions = list(zip(slots.split(list(map(_round_up_to_slot, sizes))), sizes, strict=True))
-    for region, size in regions:
-        if size % SLOT_BYTES:
-            region[size:].zero_()
-    return [region[:size] for region, size in regions]
+    padded = list(map(_round_up_to_slot, sizes))
+    for size, end in zip(sizes, accumulate(padded), strict=True):
+        if padding := -size % SLOT_BYTES:
+            slots[end - padding : end].zero_()
+    return split_into_regions(slots, padded, sizes)
+
+
+def _join_unpadded_sizes(sizes: Sequence[int]) -> list[int]:
+    """Return the sizes of the blocks that `join_unpadded_blocks` makes."""
+    joined: list[int] = []
+    for size in sizes:
+        if joined and joined[-1] % SLOT_BYTES == 0:
+            joined[-1] += size
+        else:
+            joined.append(size)
+    return joined
+
+
+def _concatenate(tensors: list[Any]) -> Any:
+    return tensors[0] if len(tensors) == 1 else torch.cat(tensors)
 
 
 def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
-    sums = slot_sums.numpy()
-    ends = accumulate([_round_up_to_slot(size) // SLOT_BYTES for size in sizes], initial=0)
-    return tuple(
-        [hash_per_slot_checksums(sums[start:end].tobytes()) for start, end in pairwise(ends)]
+    sums = ctypes.string_at(slot_sums.data_ptr(), slot_sums.nbytes)  # cheaper than `numpy()`
+    ends = accumulate(
+        [_round_up_to_slot(size) // SLOT_BYTES * SUM_BYTES for size in sizes], initial=0
     )
+    return tuple([hash_per_slot_checksums(sums[start:end]) for start, end in pairwise(ends)])
 
 
 def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
+    return _cut_pieces(pieces, repeat(STAGING_BYTES))
+
+
+def _cut_pieces(pieces: Sequence[Piece], sizes: Iterable[int]) -> Iterator[list[Piece]]:
+    """Divide byte ranges into parts of these sizes. The last part may be smaller."""
+    remaining_sizes = iter(sizes)
     part: list[Piece] = []
-    free_bytes = STAGING_BYTES
+    free_bytes = 0
     for first, end in pieces:
         start = first
         while start < end:
+            free_bytes = free_bytes or next(remaining_sizes)
             length = min(end - start, free_bytes)
             part.append((start, start + length))
             start += length
@@ -495,7 +531,6 @@ def _split_to_fit_staging_buffer(pieces: Sequence[Piece]) -> Iterator[list[Piece
             if not free_bytes:
                 yield part
                 part = []
-                free_bytes = STAGING_BYTES
     if part:
         yield part
 

@@ -5,6 +5,8 @@
 
 import asyncio
 from concurrent.futures import wait
+from itertools import accumulate
+from random import Random
 
 import pytest
 
@@ -377,6 +379,7 @@ def test_long_chain_pins_only_a_window(gpu, monkeypatch):
         return memory
 
     monkeypatch.setattr(tensors, "WINDOW_BYTES", KV[0].nbytes)
+    monkeypatch.setattr(tensors, "WINDOW_COUNTS", {KV[0].nbytes: 1})
     monkeypatch.setattr(tensors.Streams, "allocate_staging", allocate_and_record)
     for blocks in (
         make_kv_tensor_with_pending_gpu_write(gpu),
@@ -397,3 +400,44 @@ def test_staging_of_device_tensors_takes_no_pageable_memory(gpu):
         pageable[0] = 0
         staging[0] = 1
         assert pageable[0] == is_pageable
+
+
+@pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
+@pytest.mark.parametrize("seed", range(4))
+def test_blocks_keep_their_bytes_whether_or_not_they_are_adjacent(gpu, cache, tier, seed):
+    random = Random(seed)
+    sizes = random.choices([1, 5, 16, 4_096, 4_096, 8_192], k=7) + [4_096] * 2
+    data = torch.randint(256, (2 * sum(sizes),), dtype=torch.uint8)
+
+    def cut_blocks(memory):
+        gaps = [random.choice([0, 0, size]) for size in sizes]
+        ends = accumulate(map(sum, zip(gaps, sizes, strict=True)))
+        return [memory[end - size : end] for end, size in zip(ends, sizes, strict=True)]
+
+    sources = cut_blocks(torch.zeros(len(data), dtype=torch.uint8, device="cuda").copy_(data))
+    expected = [each.cpu().numpy().tobytes() for each in sources]
+    key = Key("t", "m", "1", Layout(), "adjacent", len(sizes))
+    cache.put_cache(key, sources, tier=tier)
+    assert list(map(bytes, cache.get_cache(key).data)) == expected
+    memory = torch.zeros(len(data), dtype=torch.uint8, device="cuda")
+    targets = cut_blocks(memory)
+    assert cache.get_into(key, targets).tier is tier
+    assert [each.cpu().numpy().tobytes() for each in targets] == expected
+    assert memory.cpu().sum() == sum(map(sum, expected)), "a gap was written to"
+
+
+def test_only_neighbors_in_one_storage_are_merged():
+    memory = torch.arange(16, dtype=torch.float32)
+    array = memory.numpy()
+    numbers = torch.zeros(4, dtype=torch.complex64)
+    unmerged = [
+        [torch.from_numpy(array[:4]), torch.from_numpy(array[4:8])],
+        [memory[:4], memory.clone()[4:8]],
+        [memory[:4], memory.view(torch.int32)[4:8]],
+        [memory[:4], memory[4:8].view(2, 2).t()],
+        [memory[:4].view(2, 2).t(), memory[4:8]],
+        [numbers[:2], numbers[2:].conj()],
+    ]
+    assert [len(tensors.merge_adjacent_tensors(parts)) for parts in unmerged] == [2] * 6
+    merged = tensors.merge_adjacent_tensors(memory[1:].split(3), bytes_max=24)
+    assert [each.tolist() for each in merged] == [each.tolist() for each in memory[1:].split(6)]

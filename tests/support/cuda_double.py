@@ -37,6 +37,8 @@ from types import SimpleNamespace
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from pinfold.backends import tensors as backend
+
 IS_REAL = os.environ.get("PINFOLD_DEVICE", "cpu").startswith("cuda")
 VIEWS = {
     "__getitem__",
@@ -219,6 +221,7 @@ class FakeGpu:
         self._streams = list(self._defaults)
         monkeypatch.setattr(DeviceTensor, "gpu", self)
         monkeypatch.setattr("pinfold.backends.tensors._PINNING_WARNING", threading.Lock())
+        monkeypatch.setattr(backend, "WINDOWS", backend.WindowPool(backend.WINDOW_COUNTS))
         for name, value in {
             "Stream": self._take_stream,
             "synchronize": self._synchronize_device,

@@ -7,6 +7,7 @@ transformers models in specs/engines.md.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -24,7 +25,6 @@ from pinfold.engines.transformers.layers import (
     WindowHistory,
     release_dropped_tokens,
     slice_tokens,
-    split_into_chunks,
     view_as_block,
 )
 from pinfold.engines.transformers.live_model import MODEL_CHANGED, LiveModel
@@ -102,8 +102,9 @@ class CachedCall:
             usable = max(state_ends, default=0)
         kv: list[Tensors] = []
         if self._format.kv and usable:
-            kv, buffers = self._format.allocate_kv(self._chunking.list_bounds(0, usable))
-            arrived = self._transfers.load(self._chain[:usable], buffers)
+            bounds = self._chunking.list_bounds(0, usable)
+            kv = self._format.allocate_kv(bounds[-1])
+            arrived = self._transfers.load_kv(self._chain[:usable], kv, bounds)
             if arrived < usable:
                 usable = self._choose_hit(arrived)
                 self._stored_chunks = arrived
@@ -297,24 +298,27 @@ class CachedCall:
 
     def _store(self, state_end: int = 0) -> None:
         """Store the new chunks. With `state_end`, also store the state after that many chunks."""
-        chunks = self._collect_new_chunks() if self._can_store() else []
+        layers = self._collect_new_kv() if self._can_store() else []
+        tokens = min([each.shape[TOKEN_DIM] for pair in layers for each in pair], default=0)
+        bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
+        chunks = bisect_right(bounds, tokens) - 1
         if not chunks and not state_end:
             return
         if reason := self._model.find_reason_not_to_store(self._model_state):
             self.reason_not_to_store = reason
         if not self._can_store():
             return
-        self._transfers.store(self._chain, chunks, self._stored_chunks)
-        self._stored_chunks += len(chunks)
+        self._transfers.store_kv(self._chain, self._stored_chunks, layers, bounds[: chunks + 1])
+        self._stored_chunks += chunks
         if state_end:
             states = [[view_as_block(layer)] for layer in self._format.list_states(self._past)]
             self._transfers.store(self._make_state_keys(state_end), states)
 
-    def _collect_new_chunks(self) -> list[list[Tensors]]:
-        """Return the chain's unstored chunks, as far as every layer has computed them."""
+    def _collect_new_kv(self) -> list[Tensors]:
+        """Return each layer's part of the chain's unstored chunks, as far as it is computed."""
         start = self._chunking.count_tokens(self._stored_chunks)
         end = self._chunking.count_tokens(len(self._chain))
-        layers = []
+        layers: list[Tensors] = []
         for number in self._format.kv:
             layer = self._past.layers[number]
             if number in self._histories:
@@ -328,8 +332,7 @@ class CachedCall:
                 return []
             first_row = [each[:1] for each in pair]
             layers.append(slice_tokens(first_row, start - offset, end - offset))
-        bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
-        return split_into_chunks(layers, bounds)
+        return layers
 
 
 def _make_state_key(chunk: Key, layer: int) -> Key:

@@ -93,17 +93,15 @@ class CacheFormat:
         if not self.kv and not self.states:
             raise Uncacheable("the model does not use its cache")
 
-    def allocate_kv(self, bounds: list[int]) -> tuple[list[Tensors], Sequence[Any]]:
-        """Allocate the chunks between these bounds, and return them by layer and by chunk."""
+    def allocate_kv(self, tokens: int) -> list[Tensors]:
         formats = []
         for number, pair in self.kv.items():
-            resized = [each.with_tokens(bounds[-1]) for each in pair]
+            resized = [each.with_tokens(tokens) for each in pair]
             if number in self.windows:  # only the last window goes to the device
                 resized = [each._replace(device=HOST) for each in resized]
             formats.append(resized)
         # The next pass copies each layer, and can free the original only if it is separate.
-        layers: list[Tensors] = [[each.allocate() for each in pair] for pair in formats]
-        return layers, split_into_chunks(layers, bounds)
+        return [[each.allocate() for each in pair] for pair in formats]
 
     def allocate_states(self) -> list[Tensors]:
         return [[each.allocate() for each in layer.values()] for layer in self.states.values()]
@@ -221,11 +219,8 @@ def view_as_block(tensors: Tensors) -> Tensors:
 
 
 def split_into_chunks(layers: list[Tensors], bounds: list[int]) -> list[list[Tensors]]:
-    """Return, for each chunk that all layers have in full, one block of views per layer."""
+    """Return, for each chunk, one block of views per layer."""
     blocks = list(map(view_as_block, layers))
-    tokens = min([each.shape[TOKEN_DIM] for block in blocks for each in block], default=0)
     return [
-        [slice_tokens(block, start, end) for block in blocks]
-        for start, end in pairwise(bounds)
-        if end <= tokens
+        [slice_tokens(block, start, end) for block in blocks] for start, end in pairwise(bounds)
     ]
