@@ -36,11 +36,12 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
 )
 from tests.client.test_transformers_models import make_peft_model
 from tests.compatibility.releases import extract_release
-from tests.support.architectures import CallAtToken
+from tests.support.architectures import CallAtToken, add_probe
 from tests.support.waiting import WAIT_S
 from tests.support.weight_checksums import METHODS, use_checksum_method, use_small_slices
 
 ELEMENT = 0, 1
+REMEMBERED_BYTES_MIN = tensor_hashes.REMEMBERED_BYTES_MIN
 
 
 @pytest.fixture(name="folder", autouse=True)
@@ -75,19 +76,61 @@ def test_known_weights_need_no_slow_hash(cache, slow_hashes):
     assert not slow_hashes
 
 
+def hash_and_remember(tensor):
+    checksums = tensor_checksums.compute_tensor_checksums([tensor])
+    return tensor_hashes.hash_tensors([tensor], checksums, remembers=True)[0]
+
+
+def test_equal_bytes_in_other_formats_have_their_own_hashes():
+    data = torch.arange(12, dtype=torch.int32)
+    variants = [data, data.view(torch.float32), data.view(3, 4), data.view(4, 3).t()]
+    variants += [torch.ones(1).expand(2), torch.ones(1).expand(3)]
+    assert list(map(hash_and_remember, variants)) == list(map(tensor_hashes.hash_tensor, variants))
+
+
+def test_write_during_the_hashing_is_not_remembered(folder):
+    tensor = torch.zeros(4)
+    checksums = tensor_checksums.compute_tensor_checksums([tensor])
+    tensor_hashes.hash_tensors([tensor.add_(1)], checksums, remembers=True)
+    assert hash_and_remember(torch.zeros(4)) == tensor_hashes.hash_tensor(torch.zeros(4))
+
+
+def test_user_without_a_home_folder_gets_a_warning(monkeypatch, caplog):
+    monkeypatch.setattr(fingerprints, "find_fingerprint_folder", Mock(side_effect=RuntimeError))
+    assert hash_and_remember(torch.ones(4)) == tensor_hashes.hash_tensor(torch.ones(4))
+    assert "set XDG_CACHE_HOME" in caplog.text
+
+
+def test_later_process_downloads_only_small_tensors(cache, monkeypatch):
+    """Without a GPU, each call of `cpu` stands for a download."""
+    monkeypatch.setattr(tensor_hashes, "REMEMBERED_BYTES_MIN", REMEMBERED_BYTES_MIN)
+    use_checksum_method(monkeypatch, "torch")
+    models = [make_tiny_model(hidden_size=128, intermediate_size=128) for _ in range(2)]
+    downloaded = []
+    cpu = torch.Tensor.cpu
+    add_probe(
+        monkeypatch, torch.Tensor, "cpu", lambda each: downloaded.append(each.nbytes) or cpu(each)
+    )
+    assert count_first_hit(models[0], cache) == 0
+    assert max(downloaded) == 64 * 1_024
+    downloaded.clear()
+    cached = make_prefix_cache(models[1], cache)
+    assert max(downloaded) < 64 * 1_024
+    assert count_hit_tokens(cached) == 128
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_each_byte_counts_and_the_hash_is_that_of_release_0_9(folder, seed):
     rng = random.Random(seed)
     dtype = rng.choice([torch.float32, torch.bfloat16, torch.int8])
     tensor = torch.arange(rng.randint(1, 40) * 6).to(dtype).reshape(6, -1)
-    hasher = tensor_hashes.TensorHasher(remembers=True)
     for _ in range(4):
         data = tensor.view(-1).view(torch.uint8)
         expected = sha256(f"{dtype} {tuple(tensor.shape)}".encode() + bytes(data.tolist()))
-        assert [hasher.hash_tensor(tensor) for _ in range(2)] == [expected.hexdigest()] * 2
+        assert [hash_and_remember(tensor) for _ in range(2)] == [expected.hexdigest()] * 2
         for entry in folder.iterdir():
             entry.write_text(entry.read_text()[: rng.choice([0, 63, 64, 64])])
-        assert hasher.hash_tensor(tensor) == expected.hexdigest()
+        assert hash_and_remember(tensor) == expected.hexdigest()
         data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         tensor = tensor.reshape(rng.choice([2, 3, 6]), -1)
 
@@ -133,11 +176,9 @@ def test_unwritable_folder_only_warns(cache, folder, caplog):
 def test_revision_downloads_no_base_weight(cache, monkeypatch):
     model = make_peft_model("LORA", target_modules=["k_proj"], modules_to_save=["norm"])
     hashed = set()
-    hash_tensor = tensor_hashes.TensorHasher.hash_tensor
+    hash_tensor = tensor_hashes.hash_tensor
     monkeypatch.setattr(
-        tensor_hashes.TensorHasher,
-        "hash_tensor",
-        lambda self, tensor: hashed.add(id(tensor)) or hash_tensor(self, tensor),
+        tensor_hashes, "hash_tensor", lambda tensor: hashed.add(id(tensor)) or hash_tensor(tensor)
     )
     assert [count_first_hit(model, cache, revision=each) for each in "aab"] == [0, 128, 0]
     adapters = [each for each in model.parameters() if each.requires_grad]
@@ -299,6 +340,7 @@ def test_device_checksum_takes_bounded_memory_and_downloads_only_sums(monkeypatc
 def test_full_device_costs_only_the_caching(
     cache, monkeypatch, caplog, failing_pass, consequence, hits
 ):
+    monkeypatch.setattr(tensor_hashes, "REMEMBERED_BYTES_MIN", REMEMBERED_BYTES_MIN)
     passes = count()
     hash_on_host = tensor_checksums._hash_on_host
     sum_on_device = tensor_checksums._sum_on_device

@@ -6,16 +6,15 @@ Fine-tuning and adapters can make these weights differ from the checkpoint.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from typing import Any, Final, NamedTuple
 
 import torch
 
-from pinfold.backends.tensors import Streams, is_dense
-from pinfold.engines.identity.model import LOG, Unidentified, hash_json_value
+from pinfold.backends.tensors import is_dense
+from pinfold.engines.identity.model import Unidentified, hash_json_value
 from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
-from pinfold.engines.identity.tensor_hashes import TensorHasher
+from pinfold.engines.identity.tensor_hashes import hash_tensors
 from pinfold.engines.versions import require_attributes
 
 SWITCHES: Final = frozenset({"_active_adapter", "_disable_adapters", "merged_adapters", "scaling"})
@@ -116,19 +115,11 @@ class LiveWeights:
     def _hash_tensors(self, tensors: dict[Stamp, Any]) -> dict[Stamp, str]:
         hashes = self._hashes
         if changed := {stamp: each for stamp, each in tensors.items() if stamp not in hashes}:
+            checksums = [stamp.checksum for stamp in changed]
+            digests = hash_tensors(list(changed.values()), checksums, remembers=self._remembers)
+            hashes = hashes | dict(zip(changed, digests, strict=True))
             # Only the first weights are saved, or each step of a training run would be.
-            hasher = TensorHasher(remembers=self._remembers)
             self._remembers = False
-            Streams(changed.values()).wait()
-            with ThreadPoolExecutor(4) as threads:
-                digests = threads.map(hasher.hash_tensor, changed.values())
-                hashes = hashes | dict(zip(changed, digests, strict=True))
-            if hasher.failure:
-                LOG.warning(
-                    "pinfold: each process hashes the weights itself: %s; set XDG_CACHE_HOME to a "
-                    "writable folder",
-                    hasher.failure,
-                )
         self._hashes = {stamp: hashes[stamp] for stamp in tensors}
         return dict(self._hashes)
 
