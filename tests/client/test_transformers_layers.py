@@ -13,7 +13,8 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 import torch
 
 import pinfold
-from pinfold.engines.transformers import layers
+from pinfold.engines.identity import tensor_checksums
+from pinfold.engines.transformers import cached_call, layers
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
     compact_passes_fixture,
@@ -171,6 +172,54 @@ def test_long_document_has_a_state_every_512_tokens(cache):
     cached = make_prefix_cache(build_model("LFM2"), cache)
     document = draw_tokens(1_400, seed=0)
     assert [ask(cached, document[:end]).hit for end in (1_400, 1_300, 700)] == [0, 1_024, 512]
+
+
+@pytest.mark.parametrize(
+    ("name", "tokens"), [("LFM2", 8_200), ("Mamba-2", 300), ("Gemma-3-1B", 300)]
+)
+def test_miss_reads_the_weights_twice_and_only_then_stores(cache, monkeypatch, name, tokens):
+    cached = make_prefix_cache(build_model(name), cache)
+    monkeypatch.setattr(cached_call, "PIECE_TOKENS", 512)
+    embeddings = cached.model.get_input_embeddings().weight
+    events = []
+    view_storage_bytes = tensor_checksums.view_storage_bytes
+    store_chain = cache.store_chain
+
+    def record_read(tensor):
+        events.extend(["read"] * (tensor is embeddings))
+        return view_storage_bytes(tensor)
+
+    def record_store(*arguments, **options):
+        events.append("store")
+        return store_chain(*arguments, **options)
+
+    monkeypatch.setattr(tensor_checksums, "view_storage_bytes", record_read)
+    monkeypatch.setattr(cache, "store_chain", record_store)
+    cached.generate(**make_inputs(draw_tokens(tokens, seed=0)), max_new_tokens=2)
+    assert events[:2] == ["read", "read"]
+    assert set(events[2:]) == {"store"}
+
+
+@pytest.mark.parametrize(
+    ("states", "ends"),
+    [
+        (0, [80]),
+        (1, [80]),
+        (2, [64, 80]),
+        (4, [32, 64, 80]),
+        (5, [16, 32, 48, 64, 80]),
+    ],
+)
+def test_states_beyond_the_memory_limit_are_thinned_out(cache, monkeypatch, states, ends):
+    cached = make_prefix_cache(build_model("Mamba-2"), cache, chunk_tokens=8)
+    monkeypatch.setattr(cached_call, "STATE_TOKENS", 16)
+    document = draw_tokens(81, seed=0)
+    ask(cached, draw_tokens(9, seed=1))
+    state_bytes = count_stored_bytes(cache)
+    monkeypatch.setattr(cached_call, "STATE_BYTES_MAX", states * state_bytes)
+    ask(cached, document)
+    assert count_stored_bytes(cache) == (1 + len(ends)) * state_bytes
+    assert [ask(cached, document[: end + 1]).hit for end in ends] == ends
 
 
 def test_returned_cache_is_ordinary_and_holds_only_the_window(cache):

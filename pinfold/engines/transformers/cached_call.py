@@ -1,8 +1,8 @@
 """One call of `generate`: load its prefix, compute the rest, and store that.
 
 KV is stored in chunks, for every token and layer. A recurrent layer's state cannot be cut back to
-an earlier token, so the prefill pauses to store it, and a hit ends at such a pause. See
-transformers models in specs/engines.md.
+an earlier token, so the prefill pauses to copy it, and a hit ends at such a pause. A call stores
+only once, after it has compared the weights again. See transformers models in specs/engines.md.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ from pinfold.engines.transformers.transfers import Transfers
 
 STATE_TOKENS: Final = 512
 """The distance between the stored states of a long prompt."""
+STATE_BYTES_MAX: Final = 2**30
+"""The host memory for the states that a call has yet to store. One state may exceed it."""
 
 
 class CachedCall:
@@ -55,6 +57,8 @@ class CachedCall:
             del self._chain[self._chunking.count_chunks(prompt.reusable_tokens) :]
         self._past = model.make_past()
         self._histories: dict[int, WindowHistory] = {}
+        self._states: dict[int, list[Tensors]] = {}
+        """The copies that are to be stored, by the number of chunks that they follow."""
         self._loaded_tokens = 0
         self._prefilled_tokens = 0
         self._stored_chunks = 0
@@ -165,10 +169,12 @@ class CachedCall:
             return generate()
         if not self._is_worth_sharing():
             return self._generate_and_store(generate)
-        with self._watch_layers():
-            self._prefill_and_store_states()
-            self._prefill(self._prompt.reusable_tokens)
-        self._store()
+        try:
+            with self._watch_layers():
+                self._prefill_and_copy_states()
+                self._prefill(self._prompt.reusable_tokens)
+        finally:  # a stopped prefill keeps the passes that it has finished
+            self._store()
         self._expand_to_all_sequences()
         if not any(self._prompt.paddings):
             self._prefill_all_but_last_piece()
@@ -182,7 +188,7 @@ class CachedCall:
     def _generate_and_store(self, generate: Callable[..., Any]) -> Any:
         try:
             with self._watch_layers():
-                self._prefill_and_store_states()
+                self._prefill_and_copy_states()
                 self._prefill_all_but_last_piece()
                 output = self._continue_prefill(generate)
             # The next prompt of a chat contains the reply. Its last token has no KV yet.
@@ -271,48 +277,54 @@ class CachedCall:
         self._model.prefill(self._past, pieces, start, prompt.images, prompt.image_positions)
         self._prefilled_tokens = stop
 
-    def _prefill_and_store_states(self) -> None:
-        for end in self._choose_state_ends() if self._format.states else ():
-            if self._can_store():
+    def _prefill_and_copy_states(self) -> None:
+        if self._format.states and self._can_store():
+            for end in self._choose_state_ends():
                 self._prefill(self._chunking.count_tokens(end))
-                self._store(state_end=end)
+                self._states[end] = self._format.copy_states(self._past)
 
     def _choose_state_ends(self) -> list[int]:
         """Return the numbers of chunks after which a later prompt is likely to continue."""
         last = len(self._chain)
+        branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
+        preferred = [last, branch]
+        if spans := self._prompt.images.spans:  # the next prompt may have other images, or these
+            preferred.append(self._chunking.count_chunks(spans[-1].end))
+            preferred.append(self._chunking.count_chunks(spans[0].start))
         interval = max(1, STATE_TOKENS // self._chunking.chunk_tokens)
         while interval > max(1, last // 2):  # a short document needs a state before its end too
             interval //= 2
-        branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
-        ends = {*range(interval, last, interval), branch, last}
-        if spans := self._prompt.images.spans:  # the next prompt may have other images, or these
-            ends |= {
-                self._chunking.count_chunks(spans[0].start),
-                self._chunking.count_chunks(spans[-1].end),
-            }
+        count_max = max(1, STATE_BYTES_MAX // self._format.state_bytes)
+        while True:
+            ends = self._list_new_ends([*preferred, *range(interval, last, interval)])
+            if len(ends) <= count_max or interval >= last:
+                return sorted(ends[:count_max])
+            interval *= 2
+
+    def _list_new_ends(self, candidates: list[int]) -> list[int]:
+        """Return the distinct ends behind the hit that divide no image, in the same order."""
         loaded = self._chunking.count_chunks(self._loaded_tokens)
-        return sorted(end for end in set(map(self._chunking.round_down, ends)) if end > loaded)
+        ends = dict.fromkeys(map(self._chunking.round_down, candidates))
+        return [end for end in ends if end > loaded]
 
     def _can_store(self) -> bool:
         return self._transfers.can_store and not self.reason_not_to_store
 
-    def _store(self, state_end: int = 0) -> None:
-        """Store the new chunks. With `state_end`, also store the state after that many chunks."""
+    def _store(self) -> None:
+        """Store the new chunks and states, if the model is still the one that their keys name."""
+        states, self._states = self._states, {}
         layers = self._collect_new_kv() if self._can_store() else []
         tokens = min([each.shape[TOKEN_DIM] for pair in layers for each in pair], default=0)
         bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
         chunks = bisect_right(bounds, tokens) - 1
-        if not chunks and not state_end:
+        if not self._can_store() or not (chunks or states):
             return
         if reason := self._model.find_reason_not_to_store(self._model_state):
             self.reason_not_to_store = reason
-        if not self._can_store():
             return
         self._transfers.store_kv(self._chain, self._stored_chunks, layers, bounds[: chunks + 1])
-        self._stored_chunks += chunks
-        if state_end:
-            states = [[view_as_block(layer)] for layer in self._format.list_states(self._past)]
-            self._transfers.store(self._make_state_keys(state_end), states)
+        for end, state in states.items():
+            self._transfers.store_state(self._make_state_keys(end), state, self._model.device)
 
     def _collect_new_kv(self) -> list[Tensors]:
         """Return each layer's part of the chain's unstored chunks, as far as it is computed."""

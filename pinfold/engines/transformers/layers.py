@@ -93,6 +93,10 @@ class CacheFormat:
         if not self.kv and not self.states:
             raise Uncacheable("the model does not use its cache")
 
+    @property
+    def state_bytes(self) -> int:
+        return sum([each.size_bytes for layer in self.states.values() for each in layer.values()])
+
     def allocate_kv(self, tokens: int) -> list[Tensors]:
         formats = []
         for number, pair in self.kv.items():
@@ -130,8 +134,15 @@ class CacheFormat:
                 getattr(layer, STATE_SETTERS[table])(state, index)
             layer.cumulative_length_linear.fill_(tokens)
 
-    def list_states(self, past: Any) -> list[Tensors]:
-        return [list(_get_states(past.layers[number]).values()) for number in self.states]
+    def copy_states(self, past: Any) -> list[Tensors]:
+        """Return the states in host memory, because the next pass overwrites them."""
+        return [
+            [
+                TensorFormat.describe(each)._replace(device=HOST).allocate().copy_(each)
+                for each in _get_states(past.layers[number]).values()
+            ]
+            for number in self.states
+        ]
 
     def pad_kv(self, past: Any, paddings: list[int], columns: int) -> list[Tensors]:
         """Move the KV of `past` behind each row's padding, and return the batch's first columns."""
