@@ -1,18 +1,57 @@
-"""The device-to-device path between a caller's tensors and an HBM tier in the same process."""
+"""What puts and reads know of devices without importing torch: an HBM tier in the same process,
+and the blocks of the device path (`backends/device/`).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Generator, Sequence
+from itertools import starmap
+from typing import TYPE_CHECKING, Any, Final
 
 from attrs import define
 
 from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums, fastest_checksum_name
-from pinfold.client.buffers import make_source_blocks, to_host_buffers
-from pinfold.core.ids import GroupId, Layout, NodeName, Peer, Tier
+from pinfold.client.buffers import (
+    Buffer,
+    ReadTarget,
+    is_tensor,
+    make_source_blocks,
+    to_host_buffers,
+)
+from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, Tier, group_id
 
 if TYPE_CHECKING:
+    from pinfold.backends.device.segments import Segments
     from pinfold.backends.tiers.hbm import HbmTier
+
+DEVICE_PATH_BYTES_MIN: Final = 4 * 2**20
+"""For a smaller call, copying and hashing on the host takes no longer than launching kernels."""
+Puts = Sequence[tuple[Key, Sequence[Any]]]
+"""Groups to store, each as its key and its blocks."""
+
+
+class DeviceTarget(ReadTarget):
+    """Device memory that is given by its addresses. Only the device path can fill it."""
+
+    is_on_device = True
+
+    def __init__(self, device: Any, segments: Segments) -> None:
+        super().__init__((), None)
+        self.device = device
+        self.segments = segments
+
+    def describe_size_mismatch(self, sizes: Sequence[int]) -> str:
+        if sum(sizes) == self.segments.size_bytes:
+            return ""
+        return f"the group has {sum(sizes)} bytes, but its target has {self.segments.size_bytes}"
+
+
+class HashedBlocks(list[Buffer]):
+    """The blocks of a put in host memory, with the `xxh3` checksums that a device has computed."""
+
+    def __init__(self, blocks: Sequence[Buffer], checksums: Sequence[int]) -> None:
+        super().__init__(blocks)
+        self.checksums = tuple(checksums)
 
 
 @define
@@ -41,6 +80,35 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
     )
 
 
+def stage_puts(
+    device: LocalDevice | None, puts: Puts, tier: Tier, *, run: int = 1, checksum: str = ""
+) -> Generator[Puts, None, None]:
+    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
+
+    The puts of a round must have ended before the next is requested, or the generator is closed.
+    """
+
+    def is_for_device_path(key: Key, blocks: Sequence[Any]) -> bool:
+        # Anything else is left to `make_put_request`, which also reports what is invalid.
+        if not (isinstance(key, Key) and _starts_with_cuda_tensor(blocks)):
+            return False
+        algorithm = checksum or choose_checksum(device, group_id(key), tier)
+        return len(blocks) == key.blocks and algorithm == "xxh3"
+
+    if puts and type(run) is int and run > 0 and all(starmap(is_for_device_path, puts)):
+        from pinfold.client.device_puts import iter_staged_rounds
+
+        yield from iter_staged_rounds(puts, run)
+    else:
+        yield puts
+
+
+def _starts_with_cuda_tensor(blocks: Any) -> bool:
+    while isinstance(blocks, list | tuple) and blocks:
+        blocks = blocks[0]
+    return is_tensor(blocks) and bool(blocks.is_cuda) and blocks.dim() > 0
+
+
 def prepare_payload(
     device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
 ) -> tuple[tuple[Any, ...], tuple[int, ...]]:
@@ -51,6 +119,8 @@ def prepare_payload(
     """
     if type(blocks) in (bytes, bytearray, str):
         raise TypeError("pass a list of blocks, such as `[data]`")
+    if type(blocks) is HashedBlocks and checksum == "xxh3":
+        return tuple(blocks), blocks.checksums
     if device is not None and checksum == DEVICE_CHECKSUM:
         blocks = list(blocks)
         source_blocks = make_source_blocks(blocks, layout)
