@@ -15,10 +15,11 @@ import torch
 
 from pinfold import Key, Layout, LocalCache
 from pinfold.backends import tensors
+from pinfold.backends.device import availability
 from pinfold.backends.tiers import hbm
 from pinfold.engines.outage import KnownChunks
 from pinfold.engines.transformers import packing, transfers
-from tests.client.test_cuda import gpu_fixture, injects_faults  # noqa: F401  a fixture
+from tests.client.test_cuda import injects_faults
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
     cache_fixture,
@@ -28,12 +29,22 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     short_pieces,
     single_torch_thread,
 )
-from tests.support.cuda_double import IS_REAL
+from tests.support.cuda_double import IS_REAL, make_gpu
+from tests.support.device_path import DEVICE, device_path_fixture  # noqa: F401  a fixture
 from tests.support.torch_operations import log_all_threads
 from tests.support.waiting import WAIT_S
 
 MIB = 2**20
 SIZES = {"DRAM": {"dram": "128MiB"}, "HBM": {"dram": "16MiB", "hbm": "128MiB"}}
+
+
+@pytest.fixture(name="gpu")
+def gpu_fixture(monkeypatch):
+    """A device on which the device path is off."""
+    monkeypatch.setattr(availability, "_copiers", {DEVICE: None})
+    gpu = make_gpu(monkeypatch)
+    yield gpu
+    assert gpu.broken_rules == []
 
 
 def limit_buffers(patch, pack_bytes, window_bytes):
@@ -125,8 +136,10 @@ def test_irregular_layers_keep_their_bytes_up_to_a_missing_chunk(gpu, monkeypatc
     with LocalCache(**SIZES[tier]) as cache, torch.cuda.stream(torch.cuda.Stream()):
         monkeypatch.setattr(transfers, "RECOMMENDED_RUN", 1)  # an eviction takes a whole run
         prompt = Prompt(cache, formats, lengths)
+        fetchers = record_fetches(monkeypatch)
         prompt.check_round_trip()
         assert cache.get_cache(prompt.chain[0]).tier.name == tier
+        assert not (tier == "HBM" and fetchers)
         missing = random.randrange(len(lengths))
         cache.evict_cache(prompt.chain[missing])
         cache.await_gone(prompt.chain[missing])
@@ -135,9 +148,14 @@ def test_irregular_layers_keep_their_bytes_up_to_a_missing_chunk(gpu, monkeypatc
         prompt.check_layers(layers, missing)
 
 
-@pytest.mark.parametrize("tier", SIZES)
-def test_gib_of_an_8b_model_takes_at_most_3_000_operations(gpu, monkeypatch, tier):
+@pytest.mark.parametrize(("tier", "has_path"), [("DRAM", False), ("DRAM", True), ("HBM", False)])
+def test_gib_of_an_8b_model_takes_at_most_3_000_operations(gpu, monkeypatch, tier, has_path):
     """Without a GPU, the heads and all buffers have a sixteenth of their size."""
+    if has_path:
+        if not IS_REAL:
+            pytest.skip("needs a GPU: Triton's interpreter would take minutes")
+        availability._copiers.clear()
+        assert availability.get_device_copier(DEVICE)
     scale = 1 if IS_REAL else 16
     limit_buffers(monkeypatch, packing.PACK_BYTES // scale, tensors.WINDOW_BYTES // scale)
     monkeypatch.setattr(hbm, "STAGING_BYTES", hbm.STAGING_BYTES // scale)
@@ -172,7 +190,6 @@ def record_fetches(patch, before_fetch=lambda keys: None):
         return load(known, targets, timeout_ms)
 
     patch.setattr(KnownChunks, "load", record)
-    patch.setattr(transfers.Transfers, "_list_device_sources", lambda *_: set())
     return threads
 
 
@@ -196,6 +213,24 @@ def test_batches_are_fetched_together_and_uploaded_by_the_caller(gpu, cache, mon
     gpu.bus_bytes = gpu.pageable_bytes = 0
     prompt.load(prompt.make_empty_layers())
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (12 * 8_192, 0)
+
+
+def test_device_path_gets_whole_packs(path, cache, monkeypatch):
+    limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
+    for name in "BATCH_BYTES_MAX", "STORE_BYTES_MIN":
+        monkeypatch.setattr(transfers, name, 8_192)
+    fetchers = record_fetches(monkeypatch)
+    lengths = []
+    run_requests = cache._run_requests
+
+    def record_length(requests, timeout_ms):
+        lengths.append(len(requests))
+        return run_requests(requests, timeout_ms)
+
+    monkeypatch.setattr(cache, "_run_requests", record_length)
+    make_small_prompt(cache).check_round_trip()
+    assert (fetchers, lengths) == ([], [4] * 6)
+    assert path.registered
 
 
 def test_load_needs_no_thread(gpu, cache, monkeypatch):

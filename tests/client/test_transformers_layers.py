@@ -251,7 +251,7 @@ def test_only_the_last_window_of_a_hit_goes_to_the_device():
     described = layers.CacheFormat(model(torch.tensor([[5]])).cache)
     for pair in described.kv.values():
         pair[:] = [each._replace(device=torch.device("meta")) for each in pair]
-    loaded, _ = described.allocate_kv(list(range(0, 11 * CHUNK, CHUNK)))
+    loaded = described.allocate_kv(10 * CHUNK)
     assert [keys.is_cpu for keys, _ in loaded] == [True, False] * 2
     past = import_module("transformers").DynamicCache(config=model.config)
     described.restore_kv(past, loaded, 160)

@@ -16,6 +16,7 @@ from typing import Any, Final
 import torch
 from attrs import evolve
 
+from pinfold.backends.tensors import suppress_out_of_memory
 from pinfold.core.ids import Key
 from pinfold.engines.transformers.chunking import Chunking
 from pinfold.engines.transformers.costs import MASK_ENTRIES_MAX, PIECE_TOKENS, is_prefix_worth_using
@@ -30,23 +31,34 @@ from pinfold.engines.transformers.layers import (
 from pinfold.engines.transformers.live_model import MODEL_CHANGED, LiveModel
 from pinfold.engines.transformers.models import Uncacheable
 from pinfold.engines.transformers.prompts import Prompt
+from pinfold.engines.transformers.speeds import CallTimer
 from pinfold.engines.transformers.transfers import Transfers
+from pinfold.system.clock import monotonic
 
 STATE_TOKENS: Final = 512
 """The distance between the stored states of a long prompt."""
 STATE_BYTES_MAX: Final = 2**30
 """The host memory for the states that a call has yet to store. One state may exceed it."""
+READ_BACK_CHUNKS_MAX: Final = 32
+"""This many show a load's rate, and their scratch tensors take little memory."""
 
 
 class CachedCall:
     """Call `load`, and then `generate`. The constructor raises `Uncacheable` or `Unidentified`."""
 
     def __init__(
-        self, model: LiveModel, prompt: Prompt, transfers: Transfers, chunk_tokens: int, tenant: str
+        self,
+        model: LiveModel,
+        prompt: Prompt,
+        transfers: Transfers,
+        timer: CallTimer,
+        chunk_tokens: int,
+        tenant: str,
     ) -> None:
         self._model = model
         self._prompt = prompt
         self._transfers = transfers
+        self._timer = timer
         self._chunking = Chunking(chunk_tokens, prompt.images)
         self._tenant = tenant
         self._model_state = model.identify()
@@ -104,8 +116,27 @@ class CachedCall:
         if self._format.states:
             state_ends = self._find_states(usable)
             usable = max(state_ends, default=0)
+        if not usable:
+            return 0
+        source = self._name_source(0, usable)
+        wanted_tokens = self._chunking.count_tokens(usable)
+        if self._timer.should_skip_load(source, usable, wanted_tokens):
+            return 0
+        started_s = monotonic()
+        self._load_hit(usable, state_ends)
+        is_whole = self._loaded_tokens == min(wanted_tokens, self._prompt.reusable_tokens)
+        seconds = monotonic() - started_s
+        self._timer.record_load(source, usable, wanted_tokens, seconds, is_whole=is_whole)
+        return self._loaded_tokens
+
+    def _name_source(self, first: int, end: int) -> str:
+        keys = self._chain[first:end] if self._format.kv else self._make_state_keys(end)
+        return self._transfers.name_source(keys)
+
+    def _load_hit(self, usable: int, state_ends: list[int]) -> None:
+        """Restore as many of the `usable` chunks as arrive, and are still worth using."""
         kv: list[Tensors] = []
-        if self._format.kv and usable:
+        if self._format.kv:
             bounds = self._chunking.list_bounds(0, usable)
             kv = self._format.allocate_kv(bounds[-1])
             arrived = self._transfers.load_kv(self._chain[:usable], kv, bounds)
@@ -119,7 +150,6 @@ class CachedCall:
             self._format.restore_kv(self._past, kv, tokens)
         self._loaded_tokens = tokens
         self._prefilled_tokens = tokens
-        return tokens
 
     def _choose_hit(self, cached_chunks: int) -> int:
         """Return how many of the cached chunks to use."""
@@ -151,18 +181,24 @@ class CachedCall:
         for end in reversed(ends):
             if not self._transfers.can_load:
                 break
-            states = self._format.allocate_states()
-            buffers = [[view_as_block(layer)] for layer in states]
-            if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
+            if states := self._load_state(end):
                 self._format.restore_states(self._past, states, self._chunking.count_tokens(end))
                 # A lookup counts as a use at once. A read might not before the process exits.
                 self._transfers.find_prefix(self._make_state_keys(end), needs_state=True)
                 return end
         return 0
 
+    def _load_state(self, end: int) -> list[Tensors]:
+        """Return the state after `end` chunks, or nothing unless it arrives whole."""
+        states = self._format.allocate_states()
+        buffers = [[view_as_block(layer)] for layer in states]
+        arrived = self._transfers.load(self._make_state_keys(end), buffers)
+        return states if arrived == len(states) else []
+
     def generate(self, generate: Callable[..., Any]) -> Any:
         """Return the result of `generate`, which has all its arguments except `own_arguments`."""
         generate = partial(generate, **self._prompt.overrides)
+        self._timer.start_prefill(self._prompt.count_distinct_tokens() - self._loaded_tokens)
         if self._prompt.is_single:
             return self._generate_and_store(generate)
         if not self._chain:  # never with images, because they end a chunk
@@ -278,8 +314,9 @@ class CachedCall:
         self._prefilled_tokens = stop
 
     def _prefill_and_copy_states(self) -> None:
-        if self._format.states and self._can_store():
-            for end in self._choose_state_ends():
+        ends = self._choose_state_ends() if self._format.states else []
+        if ends and self._should_store():
+            for end in ends:
                 self._prefill(self._chunking.count_tokens(end))
                 self._states[end] = self._format.copy_states(self._past)
 
@@ -310,6 +347,12 @@ class CachedCall:
     def _can_store(self) -> bool:
         return self._transfers.can_store and not self.reason_not_to_store
 
+    def _should_store(self) -> bool:
+        """Ask this only with something to store, because a skipped store is counted and logged."""
+        chunks = len(self._chain)
+        tokens = self._chunking.count_tokens(chunks)
+        return self._can_store() and not self._timer.should_skip_store(chunks, tokens)
+
     def _store(self) -> None:
         """Store the new chunks and states, if the model is still the one that their keys name."""
         states, self._states = self._states, {}
@@ -317,14 +360,43 @@ class CachedCall:
         tokens = min([each.shape[TOKEN_DIM] for pair in layers for each in pair], default=0)
         bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
         chunks = bisect_right(bounds, tokens) - 1
-        if not self._can_store() or not (chunks or states):
+        if not ((chunks or states) and self._should_store()):
             return
         if reason := self._model.find_reason_not_to_store(self._model_state):
             self.reason_not_to_store = reason
             return
+        started_s = monotonic()
         self._transfers.store_kv(self._chain, self._stored_chunks, layers, bounds[: chunks + 1])
         for end, state in states.items():
             self._transfers.store_state(self._make_state_keys(end), state, self._model.device)
+        self._measure_store(chunks, list(states), monotonic() - started_s)
+
+    def _measure_store(self, kv_chunks: int, state_ends: list[int], seconds: float) -> None:
+        """Report a store, as the chunks by which it has lengthened the prompt's hit."""
+        first = self._stored_chunks
+        end = first + kv_chunks
+        if state_ends:
+            first = self._chunking.count_chunks(self._loaded_tokens)
+            end = max(state_ends)
+        tokens = self._chunking.list_bounds(first, end)[-1]
+        if self._timer.record_store(end - first, tokens, seconds) and self._transfers.can_store:
+            with suppress_out_of_memory():
+                self._read_back(first, end)
+
+    def _read_back(self, first: int, end: int) -> None:
+        """Time a load of the last stored chunks and their state, and extrapolate it to all."""
+        sampled = max(first, end - READ_BACK_CHUNKS_MAX)
+        started_s = monotonic()
+        if self._format.kv:
+            bounds = self._chunking.list_bounds(sampled, end)
+            kv = self._format.allocate_kv(bounds[-1])
+            if self._transfers.load_kv(self._chain[sampled:end], kv, bounds) < end - sampled:
+                return
+        unread_s = (monotonic() - started_s) * (sampled - first) / (end - sampled)
+        if self._format.states and not self._load_state(end):
+            return
+        source = self._name_source(sampled, end)
+        self._timer.record_read_back(source, end - first, monotonic() - started_s, unread_s)
 
     def _collect_new_kv(self) -> list[Tensors]:
         """Return each layer's part of the chain's unstored chunks, as far as it is computed."""
