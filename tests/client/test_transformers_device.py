@@ -172,7 +172,7 @@ def test_gib_of_an_8b_model_takes_at_most_3_000_operations(gpu, monkeypatch, tie
             names.clear()
             move(layers)
             torch.cuda.synchronize()
-            counts.append(len(names))
+            counts.append(len(names) - names.count("is_pinned"))  # `RealGpu` asks that
         print(f"torch operations per GiB in {tier}: {counts[0]} stored, {counts[1]} loaded")
         prompt.check_layers(targets, len(prompt.chain))
     assert max(counts) <= 3_000

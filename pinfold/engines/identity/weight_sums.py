@@ -29,7 +29,7 @@ def _sum_row(
     length = tl.minimum((tl.load(ends + span) - address) // 4, row_words).to(tl.int32)
     words = address.to(tl.pointer_type(tl.int32))
     total = tl.full((step_words,), 0, tl.int64)
-    for first in tl.static_range(0, row_words, step_words):
+    for first in tl.static_range(0, row_words, step_words):  # pyright: ignore[reportGeneralTypeIssues]
         places = first + tl.arange(0, step_words)
         word = tl.load(words + places, places < length, 0)
         total += word.to(tl.int64) * tl.load(factors + places)
