@@ -1,12 +1,13 @@
 """One call of `generate`: load its prefix, compute the rest, and store that.
 
 KV is stored in chunks, for every token and layer. A recurrent layer's state cannot be cut back to
-an earlier token, so the prefill pauses to store it, and a hit ends at such a pause. See
-transformers models in specs/engines.md.
+an earlier token, so the prefill pauses to copy it, and a hit ends at such a pause. A call stores
+only once, after it has compared the weights again. See transformers models in specs/engines.md.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -15,6 +16,7 @@ from typing import Any, Final
 import torch
 from attrs import evolve
 
+from pinfold.backends.tensors import suppress_out_of_memory
 from pinfold.core.ids import Key
 from pinfold.engines.transformers.chunking import Chunking
 from pinfold.engines.transformers.costs import MASK_ENTRIES_MAX, PIECE_TOKENS, is_prefix_worth_using
@@ -24,27 +26,39 @@ from pinfold.engines.transformers.layers import (
     WindowHistory,
     release_dropped_tokens,
     slice_tokens,
-    split_into_chunks,
     view_as_block,
 )
 from pinfold.engines.transformers.live_model import MODEL_CHANGED, LiveModel
 from pinfold.engines.transformers.models import Uncacheable
 from pinfold.engines.transformers.prompts import Prompt
+from pinfold.engines.transformers.speeds import CallTimer
 from pinfold.engines.transformers.transfers import Transfers
+from pinfold.system.clock import monotonic
 
 STATE_TOKENS: Final = 512
 """The distance between the stored states of a long prompt."""
+STATE_BYTES_MAX: Final = 2**30
+"""The host memory for the states that a call has yet to store. One state may exceed it."""
+READ_BACK_CHUNKS_MAX: Final = 32
+"""This many show a load's rate, and their scratch tensors take little memory."""
 
 
 class CachedCall:
     """Call `load`, and then `generate`. The constructor raises `Uncacheable` or `Unidentified`."""
 
     def __init__(
-        self, model: LiveModel, prompt: Prompt, transfers: Transfers, chunk_tokens: int, tenant: str
+        self,
+        model: LiveModel,
+        prompt: Prompt,
+        transfers: Transfers,
+        timer: CallTimer,
+        chunk_tokens: int,
+        tenant: str,
     ) -> None:
         self._model = model
         self._prompt = prompt
         self._transfers = transfers
+        self._timer = timer
         self._chunking = Chunking(chunk_tokens, prompt.images)
         self._tenant = tenant
         self._model_state = model.identify()
@@ -55,6 +69,8 @@ class CachedCall:
             del self._chain[self._chunking.count_chunks(prompt.reusable_tokens) :]
         self._past = model.make_past()
         self._histories: dict[int, WindowHistory] = {}
+        self._states: dict[int, list[Tensors]] = {}
+        """The copies that are to be stored, by the number of chunks that they follow."""
         self._loaded_tokens = 0
         self._prefilled_tokens = 0
         self._stored_chunks = 0
@@ -100,10 +116,30 @@ class CachedCall:
         if self._format.states:
             state_ends = self._find_states(usable)
             usable = max(state_ends, default=0)
+        if not usable:
+            return 0
+        source = self._name_source(0, usable)
+        wanted_tokens = self._chunking.count_tokens(usable)
+        if self._timer.should_skip_load(source, usable, wanted_tokens):
+            return 0
+        started_s = monotonic()
+        self._load_hit(usable, state_ends)
+        is_whole = self._loaded_tokens == min(wanted_tokens, self._prompt.reusable_tokens)
+        seconds = monotonic() - started_s
+        self._timer.record_load(source, usable, wanted_tokens, seconds, is_whole=is_whole)
+        return self._loaded_tokens
+
+    def _name_source(self, first: int, end: int) -> str:
+        keys = self._chain[first:end] if self._format.kv else self._make_state_keys(end)
+        return self._transfers.name_source(keys)
+
+    def _load_hit(self, usable: int, state_ends: list[int]) -> None:
+        """Restore as many of the `usable` chunks as arrive, and are still worth using."""
         kv: list[Tensors] = []
-        if self._format.kv and usable:
-            kv, buffers = self._format.allocate_kv(self._chunking.list_bounds(0, usable))
-            arrived = self._transfers.load(self._chain[:usable], buffers)
+        if self._format.kv:
+            bounds = self._chunking.list_bounds(0, usable)
+            kv = self._format.allocate_kv(bounds[-1])
+            arrived = self._transfers.load_kv(self._chain[:usable], kv, bounds)
             if arrived < usable:
                 usable = self._choose_hit(arrived)
                 self._stored_chunks = arrived
@@ -114,7 +150,6 @@ class CachedCall:
             self._format.restore_kv(self._past, kv, tokens)
         self._loaded_tokens = tokens
         self._prefilled_tokens = tokens
-        return tokens
 
     def _choose_hit(self, cached_chunks: int) -> int:
         """Return how many of the cached chunks to use."""
@@ -146,28 +181,36 @@ class CachedCall:
         for end in reversed(ends):
             if not self._transfers.can_load:
                 break
-            states = self._format.allocate_states()
-            buffers = [[view_as_block(layer)] for layer in states]
-            if self._transfers.load(self._make_state_keys(end), buffers) == len(states):
+            if states := self._load_state(end):
                 self._format.restore_states(self._past, states, self._chunking.count_tokens(end))
                 # A lookup counts as a use at once. A read might not before the process exits.
                 self._transfers.find_prefix(self._make_state_keys(end), needs_state=True)
                 return end
         return 0
 
+    def _load_state(self, end: int) -> list[Tensors]:
+        """Return the state after `end` chunks, or nothing unless it arrives whole."""
+        states = self._format.allocate_states()
+        buffers = [[view_as_block(layer)] for layer in states]
+        arrived = self._transfers.load(self._make_state_keys(end), buffers)
+        return states if arrived == len(states) else []
+
     def generate(self, generate: Callable[..., Any]) -> Any:
         """Return the result of `generate`, which has all its arguments except `own_arguments`."""
         generate = partial(generate, **self._prompt.overrides)
+        self._timer.start_prefill(self._prompt.count_distinct_tokens() - self._loaded_tokens)
         if self._prompt.is_single:
             return self._generate_and_store(generate)
         if not self._chain:  # never with images, because they end a chunk
             return generate()
         if not self._is_worth_sharing():
             return self._generate_and_store(generate)
-        with self._watch_layers():
-            self._prefill_and_store_states()
-            self._prefill(self._prompt.reusable_tokens)
-        self._store()
+        try:
+            with self._watch_layers():
+                self._prefill_and_copy_states()
+                self._prefill(self._prompt.reusable_tokens)
+        finally:  # a stopped prefill keeps the passes that it has finished
+            self._store()
         self._expand_to_all_sequences()
         if not any(self._prompt.paddings):
             self._prefill_all_but_last_piece()
@@ -181,7 +224,7 @@ class CachedCall:
     def _generate_and_store(self, generate: Callable[..., Any]) -> Any:
         try:
             with self._watch_layers():
-                self._prefill_and_store_states()
+                self._prefill_and_copy_states()
                 self._prefill_all_but_last_piece()
                 output = self._continue_prefill(generate)
             # The next prompt of a chat contains the reply. Its last token has no KV yet.
@@ -270,51 +313,96 @@ class CachedCall:
         self._model.prefill(self._past, pieces, start, prompt.images, prompt.image_positions)
         self._prefilled_tokens = stop
 
-    def _prefill_and_store_states(self) -> None:
-        for end in self._choose_state_ends() if self._format.states else ():
-            if self._can_store():
+    def _prefill_and_copy_states(self) -> None:
+        ends = self._choose_state_ends() if self._format.states else []
+        if ends and self._should_store():
+            for end in ends:
                 self._prefill(self._chunking.count_tokens(end))
-                self._store(state_end=end)
+                self._states[end] = self._format.copy_states(self._past)
 
     def _choose_state_ends(self) -> list[int]:
         """Return the numbers of chunks after which a later prompt is likely to continue."""
         last = len(self._chain)
+        branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
+        preferred = [last, branch]
+        if spans := self._prompt.images.spans:  # the next prompt may have other images, or these
+            preferred.append(self._chunking.count_chunks(spans[-1].end))
+            preferred.append(self._chunking.count_chunks(spans[0].start))
         interval = max(1, STATE_TOKENS // self._chunking.chunk_tokens)
         while interval > max(1, last // 2):  # a short document needs a state before its end too
             interval //= 2
-        branch = self._stored_chunks  # here the prompt leaves a cached one, as the next may too
-        ends = {*range(interval, last, interval), branch, last}
-        if spans := self._prompt.images.spans:  # the next prompt may have other images, or these
-            ends |= {
-                self._chunking.count_chunks(spans[0].start),
-                self._chunking.count_chunks(spans[-1].end),
-            }
+        count_max = max(1, STATE_BYTES_MAX // self._format.state_bytes)
+        while True:
+            ends = self._list_new_ends([*preferred, *range(interval, last, interval)])
+            if len(ends) <= count_max or interval >= last:
+                return sorted(ends[:count_max])
+            interval *= 2
+
+    def _list_new_ends(self, candidates: list[int]) -> list[int]:
+        """Return the distinct ends behind the hit that divide no image, in the same order."""
         loaded = self._chunking.count_chunks(self._loaded_tokens)
-        return sorted(end for end in set(map(self._chunking.round_down, ends)) if end > loaded)
+        ends = dict.fromkeys(map(self._chunking.round_down, candidates))
+        return [end for end in ends if end > loaded]
 
     def _can_store(self) -> bool:
         return self._transfers.can_store and not self.reason_not_to_store
 
-    def _store(self, state_end: int = 0) -> None:
-        """Store the new chunks. With `state_end`, also store the state after that many chunks."""
-        chunks = self._collect_new_chunks() if self._can_store() else []
-        if not chunks and not state_end:
+    def _should_store(self) -> bool:
+        """Ask this only with something to store, because a skipped store is counted and logged."""
+        chunks = len(self._chain)
+        tokens = self._chunking.count_tokens(chunks)
+        return self._can_store() and not self._timer.should_skip_store(chunks, tokens)
+
+    def _store(self) -> None:
+        """Store the new chunks and states, if the model is still the one that their keys name."""
+        states, self._states = self._states, {}
+        layers = self._collect_new_kv() if self._can_store() else []
+        tokens = min([each.shape[TOKEN_DIM] for pair in layers for each in pair], default=0)
+        bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
+        chunks = bisect_right(bounds, tokens) - 1
+        if not ((chunks or states) and self._should_store()):
             return
         if reason := self._model.find_reason_not_to_store(self._model_state):
             self.reason_not_to_store = reason
-        if not self._can_store():
             return
-        self._transfers.store(self._chain, chunks, self._stored_chunks)
-        self._stored_chunks += len(chunks)
-        if state_end:
-            states = [[view_as_block(layer)] for layer in self._format.list_states(self._past)]
-            self._transfers.store(self._make_state_keys(state_end), states)
+        started_s = monotonic()
+        self._transfers.store_kv(self._chain, self._stored_chunks, layers, bounds[: chunks + 1])
+        for end, state in states.items():
+            self._transfers.store_state(self._make_state_keys(end), state, self._model.device)
+        self._measure_store(chunks, list(states), monotonic() - started_s)
 
-    def _collect_new_chunks(self) -> list[list[Tensors]]:
-        """Return the chain's unstored chunks, as far as every layer has computed them."""
+    def _measure_store(self, kv_chunks: int, state_ends: list[int], seconds: float) -> None:
+        """Report a store, as the chunks by which it has lengthened the prompt's hit."""
+        first = self._stored_chunks
+        end = first + kv_chunks
+        if state_ends:
+            first = self._chunking.count_chunks(self._loaded_tokens)
+            end = max(state_ends)
+        tokens = self._chunking.list_bounds(first, end)[-1]
+        if self._timer.record_store(end - first, tokens, seconds) and self._transfers.can_store:
+            with suppress_out_of_memory():
+                self._read_back(first, end)
+
+    def _read_back(self, first: int, end: int) -> None:
+        """Time a load of the last stored chunks and their state, and extrapolate it to all."""
+        sampled = max(first, end - READ_BACK_CHUNKS_MAX)
+        started_s = monotonic()
+        if self._format.kv:
+            bounds = self._chunking.list_bounds(sampled, end)
+            kv = self._format.allocate_kv(bounds[-1])
+            if self._transfers.load_kv(self._chain[sampled:end], kv, bounds) < end - sampled:
+                return
+        unread_s = (monotonic() - started_s) * (sampled - first) / (end - sampled)
+        if self._format.states and not self._load_state(end):
+            return
+        source = self._name_source(sampled, end)
+        self._timer.record_read_back(source, end - first, monotonic() - started_s, unread_s)
+
+    def _collect_new_kv(self) -> list[Tensors]:
+        """Return each layer's part of the chain's unstored chunks, as far as it is computed."""
         start = self._chunking.count_tokens(self._stored_chunks)
         end = self._chunking.count_tokens(len(self._chain))
-        layers = []
+        layers: list[Tensors] = []
         for number in self._format.kv:
             layer = self._past.layers[number]
             if number in self._histories:
@@ -328,8 +416,7 @@ class CachedCall:
                 return []
             first_row = [each[:1] for each in pair]
             layers.append(slice_tokens(first_row, start - offset, end - offset))
-        bounds = self._chunking.list_bounds(self._stored_chunks, len(self._chain))
-        return split_into_chunks(layers, bounds)
+        return layers
 
 
 def _make_state_key(chunk: Key, layer: int) -> Key:
