@@ -237,9 +237,10 @@ engines:
 cuda:
 	tests/engines/cuda/run
 
-## Compare vLLM with and without pinfold on a GPU, and run the device tests
+## Test on a GPU, and compare with no cache and with vLLM's offloading; downloads no model
+# PARTS="hits exact" selects parts; GPU_FLAGS=--help lists them.
 gpu:
-	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(GPU_FLAGS)
+	@PYTHON=$(PYTHON) tests/engines/cuda/run_on_gpu $(PARTS) $(GPU_FLAGS)
 
 ### Long runs and benchmarks
 .PHONY: soak month alerts bench comparison

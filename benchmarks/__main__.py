@@ -28,7 +28,7 @@ deletions       a node's steps with 1,000 and with 100,000 deletions that its st
 fleet           the busiest directory's CPU time per recorded request, with one to eight cells
 hot_chain       the share of a hot chain's reads that each node serves
 slow_store      loads, spills and hits with a slow or hung S3 bucket
-first_token     a small transformer's time to first token from each tier, for `make gpu`
+first_token     a small transformer's time to first token from each tier
 
 Exits with 1 if a result misses its bound, or if a baseline is missing.
 Data goes into the temporary folder; set TMPDIR to use another disk.

@@ -1,0 +1,80 @@
+"""Chooses and starts the engines of each part that measures vLLM."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from attrs import evolve
+
+from benchmarks.gpu.documents import measure_documents, measure_two_engines
+from benchmarks.gpu.exact import check_exact_loads, specify_checked_engine
+from benchmarks.gpu.hits import HitRows, measure_hits
+from benchmarks.gpu.plan import Cache, Plan
+from benchmarks.gpu.report import Report
+from benchmarks.gpu.servers import EngineSpec, check_load_path, run_engines
+
+MAIN_CACHES: Final = (Cache.NONE, Cache.OFFLOADING, Cache.SHARED_MEMORY)
+
+
+def run_hits_and_documents(plan: Plan, report: Report, parts: Collection[str]) -> None:
+    """Run one or both parts on the same engines."""
+    caches = plan.select_caches(*Cache) if "hits" in parts else plan.select_caches(*MAIN_CACHES)
+    specs = [_specify_engine(plan, "large", cache, plan.sizes.large_shape) for cache in caches]
+    with run_engines(plan, report, specs) as engines:
+        # The slower caches come last, so that a timeout would lose only their figures.
+        main = [engine for engine in engines if engine.cache in plan.select_caches(*MAIN_CACHES)]
+        others = [engine for engine in engines if engine not in main]
+        rows: HitRows = {}
+        if "hits" in parts:
+            measure_hits(plan, report, "hits", main, rows)
+        if "documents" in parts:
+            measure_documents(plan, report, main)
+        measure_hits(plan, report, "hits", others, rows)
+        for engine in engines:
+            check_load_path(plan, report, engine)
+
+
+def run_small(plan: Plan, report: Report) -> None:
+    caches = plan.select_caches(*MAIN_CACHES, Cache.TCP)
+    specs = [_specify_engine(plan, "small", cache, plan.sizes.small_shape) for cache in caches]
+    with run_engines(plan, report, specs) as engines:
+        measure_hits(plan, report, "small", engines, {})
+        for engine in engines:
+            check_load_path(plan, report, engine)
+
+
+def run_two_engines(plan: Plan, report: Report) -> None:
+    """Each pair has the same host memory: pinfold's in one node, and vLLM's in two halves."""
+    specs = []
+    for cache in plan.select_caches(Cache.OFFLOADING, Cache.SHARED_MEMORY):
+        for name in "first", "second":
+            spec = _specify_engine(plan, name, cache, plan.sizes.large_shape)
+            if cache is Cache.OFFLOADING:
+                spec = evolve(spec, host_cache_bytes=spec.host_cache_bytes // 2)
+            specs.append(evolve(spec, node=f"pair-{cache}"))
+    with run_engines(plan, report, specs) as engines:
+        measure_two_engines(plan, report, engines)
+        for engine in engines:
+            check_load_path(plan, report, engine)
+
+
+def run_exact(plan: Plan, report: Report) -> None:
+    shapes = plan.sizes.full_attention_shape, plan.sizes.sliding_window_shape
+    specs = [specify_checked_engine(plan, shape) for shape in shapes]
+    with run_engines(plan, report, specs) as engines:
+        check_exact_loads(plan, report, engines)
+        for engine in engines:
+            check_load_path(plan, report, engine)
+
+
+def _specify_engine(plan: Plan, label: str, cache: Cache, shape: str) -> EngineSpec:
+    sizes = plan.sizes
+    return EngineSpec(
+        name=f"{label}-{cache}",
+        cache=cache,
+        shape=shape,
+        prompt_tokens_max=max(*sizes.lengths, sizes.document_tokens),
+        device_cache_bytes=sizes.device_cache_bytes,
+        host_cache_bytes=sizes.host_cache_bytes,
+    )
