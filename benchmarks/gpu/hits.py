@@ -18,7 +18,7 @@ SHORT_REPEATS: Final = 9
 LONG_REPEATS: Final = 5
 DEVICE_HITS: Final = 5
 CHECKED_ROUND: Final = 1
-"""The round before which log probabilities are compared, early enough for few hits to be declined."""
+"""Log probabilities are compared before this round, because later hits may be declined."""
 HitRows = dict[tuple[Cache, int], Figures]
 """The figures by cache and length."""
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -124,7 +124,7 @@ def check_load_path(plan: Plan, report: Report, engine: Engine) -> None:
         report.fail(f"{engine.name}: the loads did not go straight to the device", reason)
 
 
-def _run_node_for(plan: Plan, spec: EngineSpec, name: str) -> Any:
+def _run_node_for(plan: Plan, spec: EngineSpec, name: str) -> AbstractContextManager[LocalCluster]:
     if spec.cache is Cache.SSD:
         # With DRAM, the node would serve every hit but the first from there.
         return run_node(plan, name, ssd_bytes=spec.host_cache_bytes)
@@ -197,6 +197,7 @@ def _build_environment(plan: Plan, spec: EngineSpec) -> dict[str, str]:
     environment = {**os.environ, **ENVIRONMENT, **spec.environment}
     if plan.device is not Device.GPU:
         environment |= REHEARSAL_ENVIRONMENT
+        environment.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override the cache's size
     if spec.cache is Cache.TCP:
         environment["PYTHONPATH"] = f"{REMOTE_FOLDER}{os.pathsep}{environment['PYTHONPATH']}"
     return environment

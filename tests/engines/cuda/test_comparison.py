@@ -1,14 +1,11 @@
-"""The verdicts of `make gpu`, without an engine."""
+"""The verdicts of the example that compares vLLM with and without pinfold, without an engine."""
 
 import json
-import os
 import subprocess
 import sys
 from importlib import import_module
 
 import pytest
-
-from tests.engines.helpers import ROOT
 
 EXAMPLE = import_module("examples.vllm_shared_cache.__main__")
 
@@ -87,13 +84,3 @@ def test_report_hides_values_of_unknown_flags():
     assert EXAMPLE.hide_private_flag_values(flags) == (
         "--dtype half --api-key (hidden) (hidden) --block-size 32 --hf-token (hidden)"
     )
-
-
-def test_make_gpu_stops_before_using_python_if_there_is_no_gpu(tmp_path):
-    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho No devices were found; exit 6\n")
-    (tmp_path / "nvidia-smi").chmod(0o755)
-    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": "false"}
-    script = ROOT / "tests/engines/cuda/run_on_gpu"
-    result = subprocess.run([script], env=environment, capture_output=True, text=True, check=False)
-    assert result.returncode == 1
-    assert "finds no GPU" in result.stderr

@@ -1,7 +1,6 @@
 """Contexts, device memory and hits with the CUDA builds of PyTorch and vLLM."""
 
 import json
-import os
 import re
 import socket
 import subprocess
@@ -11,6 +10,7 @@ import pytest
 
 from pinfold import Tier
 from tests.engines.cuda.forked import NEEDS_STAND_IN, run_scenario
+from tests.engines.cuda.rehearsal import rehearse
 from tests.engines.helpers import ROOT, SLOW, make_kv_transfer_config
 
 pytestmark = NEEDS_STAND_IN
@@ -127,15 +127,21 @@ def test_embedded_pool_on_second_device_opens_no_other_context():
     assert run_scenario("use_pool_on_second_device")[0] == [1]
 
 
-def test_device_tests_of_make_gpu_pass():
-    """Leaves out the tests of transformers, whose models the stand-in does not compute."""
-    files = "client/test_cuda.py", "client/test_tensors.py", "backends/test_tier_hbm.py"
-    command = [sys.executable, "-m", "pytest", "-q", "-Wignore", *(f"tests/{f}" for f in files)]
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"PINFOLD_DEVICE": "cuda"}, check=True)
+def test_device_tests_of_make_gpu_pass(tmp_path):
+    parts = rehearse(tmp_path, "tests")
+    assert parts["tests"]["stand-in"]["passed"] > 100
 
 
 @SLOW
-def test_comparison_of_make_gpu_hits_and_reports_no_private_data():
+def test_make_gpu_compares_with_offloading(tmp_path):
+    parts = rehearse(tmp_path, "hits", "documents", "engines", "--engines=offloading,pinfold")
+    assert parts["hits"]["pinfold 1024"]["to_offloading"] > 0
+    assert parts["documents"]["pinfold 1-token"]["loaded"] > 0
+    assert parts["engines"]["pinfold 1-token"]["to_offloading"] > 0
+
+
+@SLOW
+def test_example_hits_and_reports_no_private_data():
     from huggingface_hub import snapshot_download
 
     model = snapshot_download(
