@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from hashlib import shake_128
 from threading import Lock
 from typing import Any, Final
@@ -44,13 +42,16 @@ def log_fallback(reason: str) -> None:
         LOG.warning("pinfold: device copies are slower, through host memory, because %s", reason)
 
 
-@contextmanager
-def fall_back_on_error() -> Iterator[None]:
-    """Log and suppress a `DevicePathError`. The code behind the `with` block takes over."""
-    try:
-        yield
-    except DevicePathError as error:
-        log_fallback(str(error))
+class FallbackOnError:
+    """Logs and suppresses a `DevicePathError`. The code behind the `with` block takes over."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if isinstance(error, DevicePathError):
+            log_fallback(str(error))
+        return isinstance(error, DevicePathError)
 
 
 def get_device_copier(device: Any) -> DeviceCopier | None:

@@ -161,8 +161,7 @@ def make_put_request(
         raise TypeError(f"a put requires a `pinfold.Key`, got {key!r}")
     if not 1 <= index(copies) <= COPIES_MAX:
         raise ValueError(f"copies must be 1 to {COPIES_MAX}, got {copies}")
-    if not hasattr(run, "__index__") or run < 1:
-        raise ValueError(f"run must be a whole number of at least 1, got {run!r}")
+    check_run_length(run)
     group = group_id(key)
     checksum = checksum or choose_checksum(device, group, tier)
     data, sums = prepare_payload(device, blocks, key.layout, checksum)
@@ -186,6 +185,11 @@ def make_put_request(
     op.copies = index(copies)
     op.run = index(run)
     return Request(op, _make_result_type_check(PutDone))
+
+
+def check_run_length(run: int) -> None:
+    if not hasattr(run, "__index__") or run < 1:
+        raise ValueError(f"run must be a whole number of at least 1, got {run!r}")
 
 
 def _check_near(near: str) -> NodeName:

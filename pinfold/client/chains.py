@@ -161,6 +161,7 @@ def iter_put_rounds(
     """Like `make_put_requests`, in the rounds of `stage_puts`."""
     groups = list(groups)
     _check_parent_count(groups, parents)
+    calls.check_run_length(options["run"])
     if options["keep_pin"]:  # an interrupt in a later round would lose the earlier ones' pins
         yield make_put_requests(groups, parents, **options)
         return

@@ -95,7 +95,7 @@ def stage_puts(
         algorithm = checksum or choose_checksum(device, group_id(key), tier)
         return len(blocks) == key.blocks and algorithm == "xxh3"
 
-    if puts and type(run) is int and run > 0 and all(starmap(is_for_device_path, puts)):
+    if puts and all(starmap(is_for_device_path, puts)):
         from pinfold.client.device_puts import iter_staged_rounds
 
         yield from iter_staged_rounds(puts, run)

@@ -12,7 +12,7 @@ from typing import Any
 
 from pinfold.backends.device.availability import (
     UNSUPPORTED_LAYOUT,
-    fall_back_on_error,
+    FallbackOnError,
     get_device_copier,
     log_fallback,
 )
@@ -68,7 +68,7 @@ def _download_in_rounds(
         while count := _count_next_round(sizes[done:], len(space), run):
             part = slice(done, done + count)
             staged = None
-            with fall_back_on_error():
+            with FallbackOnError():
                 staged = _download(copier, area, space.start, sources[part])
             if staged is None:
                 break

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from pinfold.backends.device.availability import (
     CHECKSUM,
     UNSUPPORTED_LAYOUT,
-    fall_back_on_error,
+    FallbackOnError,
     get_device_copier,
     log_fallback,
 )
@@ -48,7 +48,7 @@ def upload_groups(reads: Sequence[DeviceRead]) -> list[bool]:
     uploaded: set[int] = set()
     for device, targets in by_device.items():
         if copier := get_device_copier(device):
-            with fall_back_on_error():
+            with FallbackOnError():
                 uploaded.update(_upload_to_device(copier, reads, targets))
     return [position in uploaded for position in range(len(reads))]
 
@@ -108,7 +108,7 @@ def _plan_blocks(copier: DeviceCopier, read: DeviceRead, target: Segments) -> Se
 
 def register_groups(copier: DeviceCopier, groups: Iterable[tuple[Slab, SlabEntry]]) -> None:
     """Page-lock the memory of groups now, so that their first read does not wait for that."""
-    with fall_back_on_error():
+    with FallbackOnError():
         for slab, entry in groups:
             for pieces in entry.blocks:
                 get_registration(slab, copier.driver).locate(pieces)

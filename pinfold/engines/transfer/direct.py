@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from pinfold.backends.device.availability import (
     UNSUPPORTED_LAYOUT,
-    fall_back_on_error,
+    FallbackOnError,
     get_device_copier,
     log_fallback,
 )
@@ -124,7 +124,7 @@ class DirectTransfers:
         if not all(self._copier.can_copy(copy.device) for copy in copies):
             log_fallback(UNSUPPORTED_LAYOUT)
             return None
-        with fall_back_on_error():
+        with FallbackOnError():
             checksums = iter(self._copier.download(copies))
             return [
                 shard._replace(checksums=tuple([next(checksums) for _ in range(template.blocks)]))
