@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from pinfold.client import calls
 from pinfold.client.calls import Group, Request
-from pinfold.client.device import stage_puts
+from pinfold.client.put_rounds import stage_puts
 from pinfold.core import commands
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup

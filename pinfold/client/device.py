@@ -4,8 +4,7 @@ and the blocks of the device path (`backends/device/`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from itertools import starmap
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import define
@@ -14,11 +13,10 @@ from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums, faste
 from pinfold.client.buffers import (
     Buffer,
     ReadTarget,
-    is_tensor,
     make_source_blocks,
     to_host_buffers,
 )
-from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, Tier, group_id
+from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, Tier
 
 if TYPE_CHECKING:
     from pinfold.backends.device.segments import Segments
@@ -78,35 +76,6 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
     return device.checksum_of(group) or (
         DEVICE_CHECKSUM if tier is Tier.HBM else fastest_checksum_name()
     )
-
-
-def stage_puts(
-    device: LocalDevice | None, puts: Puts, tier: Tier, *, run: int = 1, checksum: str = ""
-) -> Generator[Puts, None, None]:
-    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
-
-    The puts of a round must have ended before the next is requested, or the generator is closed.
-    """
-
-    def is_for_device_path(key: Key, blocks: Sequence[Any]) -> bool:
-        # Anything else is left to `make_put_request`, which also reports what is invalid.
-        if not (isinstance(key, Key) and _starts_with_cuda_tensor(blocks)):
-            return False
-        algorithm = checksum or choose_checksum(device, group_id(key), tier)
-        return len(blocks) == key.blocks and algorithm == "xxh3"
-
-    if puts and all(starmap(is_for_device_path, puts)):
-        from pinfold.client.device_puts import iter_staged_rounds
-
-        yield from iter_staged_rounds(puts, run)
-    else:
-        yield puts
-
-
-def _starts_with_cuda_tensor(blocks: Any) -> bool:
-    while isinstance(blocks, list | tuple) and blocks:
-        blocks = blocks[0]
-    return is_tensor(blocks) and bool(blocks.is_cuda) and blocks.dim() > 0
 
 
 def prepare_payload(

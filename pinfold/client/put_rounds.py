@@ -1,0 +1,40 @@
+"""Chooses the puts that take the device path (`device_puts.py`), without importing torch."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from itertools import starmap
+from typing import Any
+
+from pinfold.client.buffers import is_tensor
+from pinfold.client.device import LocalDevice, Puts, choose_checksum
+from pinfold.core.ids import Key, Tier, group_id
+
+
+def stage_puts(
+    device: LocalDevice | None, puts: Puts, tier: Tier, *, run: int = 1, checksum: str = ""
+) -> Generator[Puts, None, None]:
+    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
+
+    The puts of a round must have ended before the next is requested, or the generator is closed.
+    """
+
+    def is_for_device_path(key: object, blocks: Sequence[Any]) -> bool:
+        # Anything else is left to `make_put_request`, which also reports what is invalid.
+        if not (isinstance(key, Key) and _starts_with_cuda_tensor(blocks)):
+            return False
+        algorithm = checksum or choose_checksum(device, group_id(key), tier)
+        return len(blocks) == key.blocks and algorithm == "xxh3"
+
+    if puts and all(starmap(is_for_device_path, puts)):
+        from pinfold.client.device_puts import iter_staged_rounds
+
+        yield from iter_staged_rounds(puts, run)
+    else:
+        yield puts
+
+
+def _starts_with_cuda_tensor(blocks: Any) -> bool:
+    while isinstance(blocks, list | tuple) and blocks:
+        blocks = blocks[0]
+    return is_tensor(blocks) and bool(blocks.is_cuda) and blocks.dim() > 0
