@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from time import sleep
 from typing import Any, Final
@@ -145,15 +145,12 @@ class TierSet:
         """
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
-            with ssd.batch_writes() if len(transfers) > 1 else nullcontext():
+            with _blame_target(), ssd.batch_writes() if len(transfers) > 1 else nullcontext():
                 return [self.run(transfer) for transfer in transfers]
         except TierError as error:
             return [
                 WorkFailed(
-                    transfer.job,
-                    get_copy_id_for_completion(transfer),
-                    _convert_target_error(error).reason,
-                    str(error),
+                    transfer.job, get_copy_id_for_completion(transfer), error.reason, str(error)
                 )
                 for transfer in transfers
             ]
@@ -304,12 +301,13 @@ class TierSet:
                 run_checksums, data = load(transfer.source, spec, run)
                 checksums += run_checksums
                 try:
-                    target.write(transfer.target, spec, run, run_checksums, data)
+                    with _blame_target():
+                        target.write(transfer.target, spec, run, run_checksums, data)
                 except TierError as error:
                     # If the target refuses the first write, it may already hold a complete
                     # instance, which must not be released.
                     has_started = has_started or not isinstance(error, TierRefused)
-                    raise _convert_target_error(error) from error
+                    raise
                 has_started = True
                 if transfer.target.tier is Tier.SSD:
                     self.written_pieces += 1
@@ -317,13 +315,11 @@ class TierSet:
                 raise TierCorrupt(
                     f"{transfer.source.copy} does not match the manifest of the requested clone"
                 )
-            try:
+            with _blame_target():
                 if type(target) is SsdTier and isinstance(source, VolatileTier):
                     target.publish_verified(transfer.target.copy, checksums, transfer.manifest)
                 elif target.verify(transfer.target, spec, transfer.manifest) != transfer.manifest:
                     raise TierCorrupt(f"{transfer.target.copy} does not match its manifest")
-            except TierError as error:
-                raise _convert_target_error(error) from error
         except (TierError, OSError, MemoryError) as error:
             if has_started:
                 self._release_failed_target(target, transfer.target, error)
@@ -389,11 +385,13 @@ def _read_inventory_entries(
     )
 
 
-def _convert_target_error(error: TierError) -> TierError:
+@contextmanager
+def _blame_target() -> Iterator[None]:
     """Convert a target's corruption or loss into a generic failure, so the source is not blamed."""
-    if isinstance(error, TierCorrupt | TierLost):
-        return TierError(f"at the target: {error}", definite=error.definite)
-    return error
+    try:
+        yield
+    except (TierCorrupt, TierLost) as error:
+        raise TierError(f"at the target: {error}", definite=error.definite) from error
 
 
 def is_promotion_from_ssd(clone: CloneInstance) -> bool:

@@ -53,7 +53,10 @@ class TimedCalls:
                     self._retry_at_s = monotonic() + TIMEOUT_S
                 raise TimeoutError(f"no response within {TIMEOUT_S:g} s")
             reached = progress()
-        result: R = call.outcome.result()
+        try:
+            result: R = call.outcome.result()
+        finally:
+            del call  # an error's traceback has this frame, and the call has the error
         return result
 
     def close(self) -> None:
