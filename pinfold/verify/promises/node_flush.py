@@ -182,7 +182,7 @@ def check_flush_asks_before_giving_up(step: NodeStep) -> None:
     """FLUSH-1: a flush gives up no copy while it could still ask the directory for space."""
     before, after = step.before, step.after
     can_ask = after.may_request_eviction and step.link.registered and not after.release_retries
-    if after.flush_queue != [] or not can_ask:
+    if after.flush_queue != [] or not can_ask or (after.is_flush_retried and after.shortfall):
         return
     pending = list(before.copies) if before.flush_queue is None else before.flush_queue
     if len(pending) > local_moves.MOVE_CANDIDATES_MAX:  # a step examines only this many

@@ -219,10 +219,11 @@ def check_withheld_capacity_is_tried_again(step: NodeStep) -> None:
     """CAP-1: without I/O, withheld slots return exactly with a periodic inventory or a flush."""
     link = step.old_link
     starts_flush = type(step.event) is events.EndAsked and step.before.flush_queue is None
+    retries_flush = type(step.event) is events.FlushRetryDue and not step.after.shortfall
     starts_inventory = (
         step.is_tick and link.registered and not link.sending and link.inventory_at <= step.now
     )
-    if starts_flush or starts_inventory:
+    if starts_flush or retries_flush or starts_inventory:
         require(not step.after.shortfall, "CAP-1", "{} stay withheld", step.after.shortfall)
     elif step.after.shortfall != step.before.shortfall:
         require(step.op, "CAP-1", "{} changes the capacity", step.event)

@@ -186,7 +186,8 @@ def check_spare_files_fit(step: NodeStep) -> None:
         if spares:
             pool = state.slots[tier]
             headers = step.get_room(tier).header_slots * (len(state.lru[tier]) + len(spares))
-            taken = pool.spare + state.shortfall.get(tier, 0) + headers
+            missing = 0 if state.is_flush_retried else state.shortfall.get(tier, 0)
+            taken = pool.spare + missing + headers
             require(taken <= pool.free_slots, "CAP-1", "the spares do not fit in {}", tier.name)
 
 
