@@ -1,4 +1,4 @@
-"""A node's stop on a slow or hung disk, in virtual time."""
+"""A node's stop on a slow, hung or failing disk, in virtual time."""
 
 import io
 from collections import deque
@@ -6,6 +6,7 @@ from collections import deque
 import pytest
 from attrs import evolve
 
+from pinfold.backends.tiers.tierset import ProbeWrite, get_copy_id_for_completion
 from pinfold.core import events
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, Ready, ReleaseInstance
 from pinfold.core.ids import CopyId, Reason, Tier
@@ -35,8 +36,8 @@ class StoppingNode:
     stop_reason = "SIGTERM"
     fds = ready_fds = ()
 
-    def __init__(self, group_ms, piece_ms=NEVER, **limits):
-        tiers = TierRoom(Tier.DRAM, 64), TierRoom(Tier.SSD, 64, slab=False)
+    def __init__(self, group_ms, piece_ms=NEVER, ssd=64, **limits):
+        tiers = (TierRoom(Tier.DRAM, 64), TierRoom(Tier.SSD, ssd, slab=False))[: 1 + bool(ssd)]
         self.harness = NodeHarness(evolve(make_config(), tiers=tiers, jobs_max=2))
         self.harness.register()
         for number in range(GROUPS):
@@ -78,8 +79,10 @@ class StoppingNode:
     take_problems = unreachable
 
     def run_until(self, until_ms=600_000):
-        while self.now_ms < until_ms and self.loop.run_once() is None:
-            pass
+        while self.now_ms < until_ms:
+            if (code := self.loop.run_once()) is not None:
+                return code
+        return None
 
 
 class SlowDisk:
@@ -124,7 +127,7 @@ def test_hung_disk_ends_the_stop_after_20_s(works_ms):
     node = StoppingNode(9_000)
     node.run_until(works_ms)
     node.disk.group_ms = NEVER
-    node.run_until()
+    assert node.run_until() == 1
     assert works_ms + 20_000 <= node.now_ms <= works_ms + 20_200
     assert "groups not flushed to SSD are lost" in node.log.getvalue()
 
@@ -132,7 +135,7 @@ def test_hung_disk_ends_the_stop_after_20_s(works_ms):
 @pytest.mark.parametrize("limit_ms", [20_000, 31_000])
 def test_stop_limit_ends_a_flush_that_advances(limit_ms):
     node = StoppingNode(9_000, stop_ms=limit_ms)
-    node.run_until()
+    assert node.run_until() == 0
     assert limit_ms <= node.now_ms <= limit_ms + 200
 
 
@@ -185,17 +188,97 @@ def test_needed_node_outlasts_its_flush_quietly():
 def test_host_can_cut_a_stop_short():
     node = StoppingNode(9_000)
     node.loop.is_stop_cut_short = lambda: node.now_ms >= 1_000
-    node.run_until()
+    assert node.run_until() == 0
     assert node.now_ms == 1_000
 
 
-@pytest.mark.parametrize(("stopping_ms", "code"), [(0, 5), (1_000, 0)])
-def test_fenced_node_ends_at_once_and_fails_unless_it_was_stopping(stopping_ms, code):
+@pytest.mark.parametrize(("stopping_ms", "code"), [(0, 5), (1_000, 5), (55_000, 0)])
+def test_fenced_node_ends_at_once_and_fails_unless_it_has_flushed(stopping_ms, code):
     node = StoppingNode(9_000)
+    node.loop.is_still_needed = lambda: True
     node.run_until(stopping_ms)
     node.harness.node.state.fenced = True
     assert node.loop.unready_reason() == "shutting down"
     assert node.loop.run_once() == code
+
+
+FAULTS = {
+    "writes": (Reason.FAILED, CloneInstance),
+    "everything": (Reason.FAILED, object),
+    "space": (Reason.NO_SPACE, CloneInstance | ProbeWrite),
+    "descriptors": (Reason.FAILED, object),
+}
+
+
+def make_node_with_a_fault(fault, is_failing, **options):
+    """Return a node whose disk has `fault` while `is_failing(node)`, and is fast."""
+    node = StoppingNode(0, **options)
+    reason, kinds = FAULTS[fault]
+    waiting = deque()
+
+    def poll():
+        if not waiting:
+            return []
+        work = waiting.popleft()
+        copy = get_copy_id_for_completion(work)
+        if isinstance(work, kinds) and is_failing(node):
+            return [events.WorkFailed(work.job, copy, reason, is_at_limit=fault == "descriptors")]
+        if isinstance(work, ProbeWrite):
+            return [events.InstanceVerified(work.job, copy, b"")]
+        if isinstance(work, CloneInstance):
+            node.written.append(work)
+        return [node.harness.perform_io(work)]
+
+    node.disk.submit = waiting.append
+    node.disk.poll = poll
+    return node
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fails_ms", [1_000, 17_000])
+def test_flush_outlasts_a_fault(fault, fails_ms):
+    node = make_node_with_a_fault(fault, lambda node: node.now_ms < fails_ms)
+    assert (node.run_until(), len(node.written)) == (0, GROUPS)
+    assert node.now_ms <= fails_ms + 3_000
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_lasting_fault_ends_the_stop_after_20_s(fault):
+    node = make_node_with_a_fault(fault, bool)
+    is_failure = fault != "space"
+    assert node.run_until() == int(is_failure)
+    assert node.loop.stop_result == (GROUPS, 0, is_failure)
+    assert 20_000 <= node.now_ms <= 21_000
+
+
+def test_each_written_copy_prolongs_the_retries():
+    node = make_node_with_a_fault("space", lambda node: node.now_ms < 15_000 * len(node.written))
+    assert (node.run_until(), node.loop.stop_result.lost_groups) == (0, 0)
+    assert node.now_ms > 60_000
+
+
+@pytest.mark.parametrize(("outage_ms", "stop_ms"), [(19_000, 20_000), (21_000, 0)])
+def test_disk_that_failed_long_before_adds_no_wait(outage_ms, stop_ms):
+    node = make_node_with_a_fault("everything", bool)
+    node.stop_reason = ""
+    node.loop._detector.writes.note_refusal("", "read-only")
+    node.run_until(outage_ms)
+    node.stop_reason = "SIGTERM"
+    assert node.run_until() == 1
+    assert 0 <= node.now_ms - outage_ms - stop_ms <= 1_000
+
+
+@pytest.mark.parametrize("options", [{"ephemeral": True}, {"stop_ms": 0}, {"ssd": 0}])
+def test_loss_that_the_settings_explain_is_no_failure(options):
+    node = make_node_with_a_fault("everything", bool, **options)
+    assert (node.run_until(), node.loop.stop_result.lost_groups) == (0, GROUPS)
+
+
+def test_full_tier_without_evictions_is_no_failure():
+    node = make_node_with_a_fault("writes", lambda _: False, ssd=8)
+    assert node.run_until() == 0
+    assert 0 < node.loop.stop_result.lost_groups < GROUPS
+    assert node.now_ms < 6_000, "only the directory was awaited"
 
 
 def start_io(node, work):

@@ -5,15 +5,18 @@ import os
 import re
 import signal
 import subprocess
+from contextlib import contextmanager
 from hashlib import shake_128
 
 import pytest
 from attrs import evolve
 
 import pinfold
+from pinfold.processes.serving import REPEAT_S
 from pinfold.testing import ChaosCluster, ClusterOptions
+from tests.support.launcher.slow_clock import SLOWDOWN
 from tests.support.processes import PINFOLD, is_running
-from tests.support.waiting import wait_until
+from tests.support.waiting import spend_time, wait_until
 
 
 def make_chain(name, chunks):
@@ -98,17 +101,56 @@ def test_local_cluster_waits_for_a_flush_beyond_its_stop_timeout():
         wait_until(lambda: count_usable(cache, RECENT[:1]) == 8)
 
 
+@contextmanager
+def run_up_with_a_gated_disk(folder, prompts):
+    """Yield `up` and its description once it has these prompts, and its disk's writes wait."""
+    values = {
+        "node.ssd_backend": "tests.support.gated_disk:GatedDisk",
+        "node.ssd_options": f"gate={folder}/gate",
+        "node.group": "128KiB",
+    }
+    command = [PINFOLD, "--json", "up", "--nodes=1", "--dram=4MiB", "--ssd=8MiB"]
+    command += [f"--data={folder}", *(f"--set={name}={value}" for name, value in values.items())]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as up:
+        try:
+            cluster = json.loads(up.stdout.readline())
+            with pinfold.connect(cluster["endpoint"]) as cache:
+                serve(cache, prompts)
+            (folder / "gate").touch()
+            yield up, cluster
+        finally:
+            (folder / "gate").unlink(missing_ok=True)
+            up.kill()
+
+
+@pytest.mark.processes
+def test_signal_to_every_process_of_up_flushes_into_a_full_disk(tmp_path):
+    with run_up_with_a_gated_disk(tmp_path, OLD[:16] + RECENT) as (up, cluster):
+        for pid in (cluster["directory"]["pid"], cluster["nodes"]["n1"]["pid"], up.pid):
+            os.kill(pid, signal.SIGTERM)
+        spend_time(2.5 * REPEAT_S / SLOWDOWN)
+        os.kill(cluster["nodes"]["n1"]["pid"], signal.SIGTERM)
+        assert is_running(cluster["directory"]["pid"])
+        (tmp_path / "gate").unlink()
+        assert up.wait(30) == 0
+        assert re.search(r"node=n1 lost_groups=0 evicted_groups=[1-9]", up.stderr.read())
+
+
+@pytest.mark.processes
+def test_up_fails_if_a_node_dies_in_its_flush(tmp_path):
+    with run_up_with_a_gated_disk(tmp_path, RECENT[:1]) as (up, cluster):
+        up.send_signal(signal.SIGHUP)
+        wait_until(lambda: "stopping" in (tmp_path / "logs" / "n1.log").read_text())
+        os.kill(cluster["nodes"]["n1"]["pid"], signal.SIGKILL)
+        assert up.wait(30) == 1
+        assert "has not flushed its groups to SSD  node=n1 exit_code=-9" in up.stderr.read()
+
+
 @pytest.mark.processes
 def test_second_signal_to_up_ends_its_nodes(tmp_path):
-    command = [PINFOLD, "--json", "up", "--nodes=1", "--dram=4MiB", f"--data={tmp_path}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up:
-        try:
-            pid = json.loads(up.stdout.readline())["nodes"]["n1"]["pid"]
-            os.kill(pid, signal.SIGSTOP)  # it would wake and flush when `up` exits
-            up.send_signal(signal.SIGINT)
-            up.send_signal(signal.SIGTERM)
-            assert up.wait(30) < 0
-        finally:
-            up.kill()
-    wait_until(lambda: not is_running(pid), "the node has exited")
-    assert "stopping" not in (tmp_path / "logs" / "n1.log").read_text()
+    with run_up_with_a_gated_disk(tmp_path, RECENT[:1]) as (up, cluster):
+        wait_until(lambda: up.terminate() or up.poll() is not None)
+        assert up.returncode < 0
+        for process in (cluster["nodes"]["n1"], cluster["directory"]):
+            wait_until(lambda pid=process["pid"]: not is_running(pid), "it has exited")
+    assert "evicted for the flush" not in (tmp_path / "logs" / "n1.log").read_text()
