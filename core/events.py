@@ -194,6 +194,11 @@ class EndAsked:
 
 
 @define
+class FlushRetryDue:
+    """A shutdown's flush has ended with copies that the disk may yet take."""
+
+
+@define
 class InstanceUnread:
     """The startup recovery scan could not read an instance, which may still be intact."""
 
@@ -211,6 +216,7 @@ LocalFact = (
     | InstanceFound
     | InstanceUnread
     | EndAsked
+    | FlushRetryDue
     | TierWithdrawn
     | WritabilityChanged
 )

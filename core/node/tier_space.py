@@ -47,7 +47,8 @@ def release_spare_instances_that_do_not_fit(ctx: StepContext, tier: Tier) -> Non
     """Release the oldest spares of `tier` until the rest fit in its usable free space."""
     state = ctx.state
     spares = state.spares.get(tier)
-    short = state.shortfall.get(tier, 0)
+    # A retry of a flush must not delete the files that it is to add to.
+    short = 0 if state.is_flush_retried else state.shortfall.get(tier, 0)
     while (
         spares
         and state.slots[tier].spare + short + count_header_slots(ctx, tier, len(spares))

@@ -27,7 +27,7 @@ def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
     if event.is_writable:
         others = [tier for tier in state.unwritable_tiers if tier is not event.tier]
         state.unwritable_tiers = tuple(others)
-        _retry_releases_soon(ctx)
+        retry_releases_soon(ctx)
         return
     state.unwritable_tiers += (event.tier,)
     state.promotions.clear()
@@ -38,8 +38,8 @@ def on_writability_changed(ctx: StepContext, event: WritabilityChanged) -> None:
         ctx.request_inventory()
 
 
-def _retry_releases_soon(ctx: StepContext) -> None:
-    """End the backoff of failed releases, because the directory now counts on their space."""
+def retry_releases_soon(ctx: StepContext) -> None:
+    """End the backoff of failed releases, because the directory or a flush needs their space."""
     retries = ctx.state.release_retries
     soon = ctx.now + min(ctx.config.release_retry_ms, ctx.config.release_retry_ms_max)
     for key, retry in retries.items():

@@ -401,6 +401,7 @@ class NodeModel(RecordingMachine):
         values do nothing.
         """
         if sure == 3:
+            self.harness.step(events.FlushRetryDue())  # only an earlier request's flush retries
             self.harness.step(events.EndAsked())
         if sure:
             return

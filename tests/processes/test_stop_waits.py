@@ -7,10 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from pinfold.cli.serve import _follow_flushes
+from pinfold.cli.serve import _follow_flushes, _report_node_stop
 from pinfold.loops.logs import Log
+from pinfold.loops.node.stopping import StopResult
 from pinfold.processes import cluster as cluster_module
 from pinfold.processes import stopping
+from pinfold.settings.sources import load
 from pinfold.system.progress import watch_progress
 from tests.support.processes import make_small_cluster
 
@@ -74,3 +76,26 @@ def test_up_logs_each_flush_and_kills_the_running_nodes_at_a_second_signal():
 
     assert {"flushing", "cell=c1", "node=n2", "groups_left=7"} <= set(log.getvalue().split())
     assert killed == ["n2"]
+
+
+@pytest.mark.parametrize(
+    ("result", "code", "values", "is_failure", "text"),
+    [
+        (StopResult(3, 2, is_failure=True), 1, {}, True, "lost_groups=3 evicted_groups=2"),
+        (StopResult(3, 0, is_failure=False), 0, {}, False, "warning up: a node has stopped"),
+        (None, 1, {}, True, "exit_code=1"),
+        (None, 0, {}, False, "exit_code=0"),
+        (None, -9, {"node.ssd": "0"}, False, "exit_code=-9"),
+        (None, -9, {"node.ephemeral": "true"}, False, "exit_code=-9"),
+    ],
+)
+def test_up_reports_the_stop_of_a_node(tmp_path, result, code, values, is_failure, text):
+    ready_file = tmp_path / "n1.ready"
+    node = SimpleNamespace(name="n1", ready_file=ready_file, exit_code=code, log_file="n1.log")
+    log = Log("up", stream=io.StringIO())
+    assert not _report_node_stop(node, load(values).settings, log), "it was never ready"
+    ready_file.touch()
+    if result:
+        stopping.save_stop_result(ready_file, result)
+    assert _report_node_stop(node, load(values).settings, log) is is_failure
+    assert text in log.stream.getvalue()

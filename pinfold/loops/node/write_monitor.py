@@ -55,6 +55,9 @@ class WriteMonitor:
         self._storage_io = storage_io
         self.refusals: dict[NodeName, str] = {}
         """The error of each medium that refuses writes."""
+        self.is_disk_full = False
+        """Whether the disk's last failed write found no space."""
+        self._refusing_since_ms: int | None = None
         self._writes: dict[int, _Write] = {}
         self._failures: dict[NodeName, _Failures] = {}
         self._probes: dict[int, NodeName] = {}
@@ -67,8 +70,17 @@ class WriteMonitor:
         if self._writes and (write := self._writes.pop(getattr(event, "job", 0), None)):
             self._on_write_ended(write, event, now)
         if self.refusals and any(type(send.message) is Heartbeat for send in ready.send):
-            for medium in self.refusals:
-                self._probe(medium)
+            self.probe_refusing_media()
+        if isinstance(event, events.WritabilityChanged):
+            self._refusing_since_ms = None if event.is_writable else now
+
+    def probe_refusing_media(self) -> None:
+        for medium in self.refusals:
+            self._probe(medium)
+
+    def measure_disk_outage_ms(self, now: int) -> int:
+        """Return for how long the disk has refused writes, or 0 if it does not."""
+        return 0 if self._refusing_since_ms is None else now - self._refusing_since_ms
 
     def _on_write_ended(self, write: _Write, event: events.Completion, now: int) -> None:
         medium = write.medium
@@ -76,6 +88,8 @@ class WriteMonitor:
             self._failures.pop(medium, None)
         if not isinstance(event, events.WorkFailed) or medium in self.refusals:
             return
+        if medium == DISK and write.may_blame_medium:
+            self.is_disk_full = event.reason is Reason.NO_SPACE
         if event.is_at_limit or event.reason is Reason.NO_SPACE:
             return
         self._probe(medium)

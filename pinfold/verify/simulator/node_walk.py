@@ -124,8 +124,7 @@ class NodeWalk:
         fence = orders.FencedOff(0, link.term, link.incarnation, "other")
         self._step(self.rng.pick((events.EndAsked(), events.EndAsked(), fence)))
         for _ in range(8):
-            if event := self._complete():
-                self._step(event)
+            self._step(self._complete() or events.FlushRetryDue())
         self._step(self._request())
         self._step(self.rng.pick((self._order, self._tick, self._notify))())
         check_exit(self.node, self.now)

@@ -262,6 +262,39 @@ def test_flush_retries_a_full_disk_four_times() -> None:
     assert list_memory_only_copies(world.node.state) == [C1]
 
 
+def fail_all_writes(world: NodeHarness, reason: Reason) -> int:
+    """Run the node's storage I/O until it ends, and return the number of writes."""
+    count = 0
+    while world.operations:
+        if writes := world.pending_operations(CloneInstance):
+            world.fail_io(writes[0], reason)
+            count += 1
+        else:
+            world.complete_io(world.pending_operations(ReleaseInstance)[0])
+    return count
+
+
+def test_only_an_ended_flush_is_retried() -> None:
+    world = make_node_with_dram_copies(ssd=64)
+    world.expect_no_change(events.FlushRetryDue())
+    world.step(events.EndAsked())
+    world.expect_no_change(events.FlushRetryDue())
+    assert fail_all_writes(world, Reason.FAILED) == 3
+    world.step(events.FlushRetryDue())
+    assert fail_all_writes(world, Reason.FAILED) == 3
+
+
+def test_retry_on_a_full_device_deletes_and_evicts_nothing() -> None:
+    world = make_node_with_dram_copies(ssd=64)
+    world.step(events.EndAsked())
+    fail_all_writes(world, Reason.FAILED)
+    world.step(events.FlushRetryDue())
+    world.complete_io(world.pending_operations(CloneInstance)[0])
+    fail_all_writes(world, Reason.NO_SPACE)
+    assert len(list_memory_only_copies(world.node.state)) == 2
+    assert world.node.state.eviction_request == NO_SPACE_REQUEST
+
+
 def test_flush_returns_to_a_copy_whose_file_was_displaced() -> None:
     world = make_node_with_dram_copies(ssd=64)
     world.step(events.EndAsked())
