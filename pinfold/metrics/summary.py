@@ -105,7 +105,7 @@ class SummaryWindow:
 
 def format_node_status(line: NodeLine) -> str:
     if line.store:
-        return "store"
+        return "store" if line.alive else "removed"
     if line.is_retired:
         return "drained"
     if not line.alive:

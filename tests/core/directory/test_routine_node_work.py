@@ -4,7 +4,7 @@ from pinfold.core import commands, orders
 from pinfold.core.directory.handlers import purging
 from pinfold.core.ids import Peer, Reason, State
 from pinfold.core.reports import Heartbeat, Inventory, Register
-from tests.core.directory.handlers.test_purging import query_purge_outcome, start_purge
+from tests.core.directory.handlers.test_purging import await_purge, query_purge_outcome, start_purge
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of
 
 
@@ -26,7 +26,7 @@ def test_purge_waits_for_an_erasure_after_its_last_deletion():
     world.report_freed(*world.state.group_of)
     request = [report_erased(world, 1) for _ in range(3)][-1]
     assert (request, query_purge_outcome(world, name)) == (world.state.meta.revision, "timeout")
-    assert purging.describe_purge_blocker(world.state).startswith("n1 to erase")
+    assert await_purge(world, name).waiting_for.startswith("n1 to erase")
     report_erased(world, request)
     assert (report_erased(world, request), query_purge_outcome(world, name)) == (0, "purged")
 

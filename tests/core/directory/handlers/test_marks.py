@@ -52,7 +52,8 @@ def test_directory_remembers_folders_with_ownership_markers(world: DirectoryHarn
     ), "used before marks"
     world.step(evolve(register, cluster="c1"))
     world.restart()
-    assert world.state.marks == dict.fromkeys((SELF_KEY, N1, STORE), Mark("c1"))
+    marks = {SELF_KEY: Mark("c1"), N1: Mark("c1"), STORE: Mark("c1", is_store=True)}
+    assert world.state.marks == marks
     assert expect_cluster_mismatch_refusal(world, evolve(register, boot="b2")).marked == (N1, STORE)
 
 

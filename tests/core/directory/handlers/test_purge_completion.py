@@ -62,7 +62,7 @@ def test_purge_names_the_node_whose_inventory_is_being_compared():
     ctx = make_directory()
     ctx.state.inventories.comparing[N2] = None
     assert not is_complete_after_passes(ctx, start_purge(ctx))
-    assert purging.describe_purge_blocker(ctx.state) == "an inventory from n2"
+    assert purging.describe_purge_blocker(ctx) == "an inventory from n2"
 
 
 @pytest.mark.parametrize(("tenants", "is_awaited"), [("t", True), ("ut", True), ("u", False)])
@@ -73,7 +73,7 @@ def test_node_that_may_have_a_dropped_file_is_awaited_if_any_purge_covers_it(ten
         state.membership.on_absent_copy_dropped(N1, dropped)
     names = [start_purge(ctx, tenant) for tenant in tenants]
     assert purging.is_waiting_for_inventory(state, state.nodes[N1]) is is_awaited
-    assert (purging.describe_purge_blocker(state) == "an inventory from n1") is is_awaited
+    assert (purging.describe_purge_blocker(ctx) == "an inventory from n1") is is_awaited
     assert [is_complete_after_passes(ctx, name) for name in names] == [
         tenant != "t" for tenant in tenants
     ]

@@ -546,7 +546,7 @@ def test_purge_waits_for_a_clean_scan_of_every_store(
 def test_blocker_names_the_nodes_and_stores_that_are_awaited() -> None:
     ctx = make_context()
     state = ctx.state
-    assert purging.describe_purge_blocker(state).startswith("holds and writes")
+    assert purging.describe_purge_blocker(ctx).startswith("holds and writes")
     ready = NodeLink(ready=True, erased=0)
     for name, node, link in (
         ("fine", {}, NodeLink(ready=True)),
@@ -561,11 +561,10 @@ def test_blocker_names_the_nodes_and_stores_that_are_awaited() -> None:
     state.marks = dict.fromkeys([SELF_KEY, N3, STORE], Mark("c"))
     state.restored = dict.fromkeys([SELF_KEY, N3], Restored(1))
     assert (
-        purging.describe_purge_blocker(state)
-        == "an inventory from dead, unlinked, new, unclean, s1"
+        purging.describe_purge_blocker(ctx) == "an inventory from dead, unlinked, new, unclean, s1"
     )
     state.purger.erasures = {"p": 1, "q": 4}
-    assert purging.describe_purge_blocker(state).startswith("dead, new to erase")
+    assert purging.describe_purge_blocker(ctx).startswith("dead, new to erase")
 
 
 @pytest.mark.parametrize(("caller", "tenants"), [("", "t" * 100), ("u", "u"), ("v", "")])
@@ -611,7 +610,7 @@ def test_blocker_points_to_a_failing_disk() -> None:
     for name, part in (N1, Part.LATENCY), (N2, Part.DISK):
         add_node(ctx, name)
         ctx.state.membership.links[name] = NodeLink(ready=True, symptoms=(Symptom(part, "", ""),))
-    assert purging.describe_purge_blocker(ctx.state).endswith("(check the disk of n2)")
+    assert purging.describe_purge_blocker(ctx).endswith("(check the disk of n2)")
 
 
 def await_purge(world: DirectoryHarness, purge_id: str) -> Awaited:
@@ -705,3 +704,13 @@ def test_count_is_incomplete_after_a_restart_or_during_an_adoption() -> None:
     world.register(N1, "b2")
     assert finish_purge(world, T) == (0, False)
     assert finish_purge(world, start_purge(world)) == (0, True)
+
+
+def test_purge_names_a_store_that_is_not_listed() -> None:
+    world = DirectoryHarness(N1, stores=10, repair_ms=1_000)
+    name = start_purge(world)
+    world.advance(3_000)
+    assert await_purge(world, name).waiting_for == "a complete listing of s1"
+    symptoms = Symptom(Part.DISK, "", "disk is slow"), Symptom(Part.STORE, STORE, "it fails")
+    world.state.membership.links[N1].symptoms = symptoms
+    assert await_purge(world, name).waiting_for == "a complete listing of s1 (n1: it fails)"

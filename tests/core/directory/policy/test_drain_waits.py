@@ -4,7 +4,7 @@ import pytest
 
 from pinfold.core import commands, reports
 from pinfold.core.directory.policy import draining
-from pinfold.core.ids import NodeName, State
+from pinfold.core.ids import NodeName, Role, State
 from pinfold.core.reports import Part, SpaceRequest, Symptom
 from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness
 
@@ -210,6 +210,38 @@ def test_drain_names_its_only_store_while_it_retries():
     assert cell.list_targets() == [STORE]
     awaited = cell.ask(timeout_ms=0)
     assert (awaited.missing_nodes, awaited.awaits_store) == ((STORE,), True)
+
+
+def fail_moves_for(cell, duration_ms):
+    for _ in range(duration_ms // 500):
+        for copies in list(cell.state.copies.values()):
+            for copy in copies:
+                if copy.role is Role.INCOMING:
+                    cell.report_copy_failed(copy.id)
+                elif copy.role is Role.FREEING:
+                    cell.report_freed(copy.id)
+        cell.advance(500)
+
+
+def test_drain_into_its_only_store_evicts_after_the_limit():
+    cell = CellWithStore(STORE_FAILS, slots=100)
+    cell.execute(commands.Drain(N2))
+    cell.drain(500)
+    fail_moves_for(cell, LIMIT_MS - 1_500)
+    assert len(cell.state.copies_at[N1]) == 2
+    fail_moves_for(cell, LIMIT_MS)
+    assert N1 not in cell.state.copies_at
+
+
+def test_drain_names_an_unreachable_target_after_the_limit():
+    cell = Cell(CUT_OFF)
+    cell.execute(commands.Drain(N2))
+    cell.drain(500)
+    causes = set()
+    for _ in range(3 * LIMIT_MS // 500):
+        fail_moves_for(cell, 500)
+        causes.add(cell.ask(timeout_ms=0).wait_causes)
+    assert causes == {("cannot fetch from n1",)}
 
 
 def test_awaited_store_is_named_before_awaited_nodes():
