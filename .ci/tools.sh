@@ -8,7 +8,7 @@ fi
 # The checks must not skip the tests that need torch, even if the package index has no CPU build.
 export ANY_TORCH=1
 
-add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/kube/bin:$PWD/build/redis/bin"; }
+add_tools_to_path() { PATH="$PATH:$PWD/build/prometheus/usr/bin:$PWD/build/seaweedfs/bin:$PWD/build/minio/bin:$PWD/build/garage/bin:$PWD/build/kube/bin:$PWD/build/redis/bin"; }
 
 has() { command -v "$1" >/dev/null; }
 
@@ -33,6 +33,8 @@ install_debian_tools() {
 install_conda_tools() {
   local create=(micromamba create -q -y --override-channels -c conda-forge)
   has weed || "${create[@]}" -p "$PWD/build/seaweedfs" seaweedfs=4.18
+  has minio || "${create[@]}" -p "$PWD/build/minio" minio-server=2025.01.20.14.49.07
+  has garage || "${create[@]}" -p "$PWD/build/garage" garage=2.2.0
   has redis-server || "${create[@]}" -p "$PWD/build/redis" redis-server=8.8.0
   has kube-apiserver || "${create[@]}" -p "$PWD/build/kube" kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0
 }

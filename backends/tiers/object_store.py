@@ -5,14 +5,18 @@ deletes an object, it writes an *intent* object and then reads the *fence*, whic
 term. Before a new term adopts objects, it writes the fence and then reads the intents. At least one
 side sees the other's write, so either the deletion is skipped or the object is not adopted. An
 intent is named like an incomplete file, so garbage collection removes leftover intents.
+
+A store that refuses these writes must still be emptied, so the work goes on without them. At worst,
+a late deletion then removes an adopted object, which is a miss.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
-from pinfold.backends.tier import Found
+from pinfold.backends.tier import Found, TierError, TierFull
 from pinfold.backends.tiers.blockfile import BlockFileHeader
 from pinfold.backends.tiers.fence import FENCE_PREFIX, make_superseded_error
 from pinfold.backends.tiers.filetier import parse_file_name, partial_file_name, published_file_name
@@ -31,6 +35,12 @@ class ObjectStore(SharedStore):
         # Headers can be cached because objects are immutable.
         self._headers = lru_cache(64)(self._read_header)
         self._may_mark = self._was_used = False
+
+    def check(self, timeout_s: float = 0, *, write: bool = False) -> str:
+        self._read_fence_term(0)
+        if write:
+            self._put_and_delete_probe()
+        return self._objects.marked()
 
     def probe_write(self) -> None:
         self._check_ownership()
@@ -78,7 +88,8 @@ class ObjectStore(SharedStore):
         if (current := self._read_fence_term(shard)) > term:
             raise make_superseded_error(self._objects.directory, current, term)
         if current < term:
-            self._objects.put_object(f"{FENCE_PREFIX}{shard}/{term}")
+            with suppress(TierFull):
+                self._objects.put_object(f"{FENCE_PREFIX}{shard}/{term}")
 
     def _renew_fence(self) -> None:
         if term := self._read_fence_term(0):
@@ -104,16 +115,20 @@ class ObjectStore(SharedStore):
         # memory.
         self._objects.discard_staged(intent)
         self._check_ownership()
-        if term:
-            self._objects.put_object(intent)
-            if self._is_superseded(copy.shard, term):
-                # Skip the deletion, but keep the object that announces it: another node may have
-                # passed this check and still be deleting.
-                return
+        if term and not self._try_announce_deletion(copy, term):
+            # Keep the intent: another node may have passed this check and still be deleting.
+            return
         self._objects.remove(published_file_name(copy))
         self._objects.remove(intent)
         self._headers.cache_clear()
         self._on_file_deleted(copy)
+
+    def _try_announce_deletion(self, copy: CopyId, term: int) -> bool:
+        """Put the intent, and return False if a term after `term` has fenced the store."""
+        with suppress(TierError):
+            self._objects.put_object(partial_file_name(copy))
+            return not self._is_superseded(copy.shard, term)
+        return term >= self._read_fence_term(copy.shard)
 
     def _on_file_deleted(self, copy: CopyId) -> None:
         """Handle a copy whose objects this process has just deleted."""

@@ -111,9 +111,10 @@ class SharedStore(FileTier):
                     files.put_mark(files.owner)
         if files.owner and monotonic() >= self._renew_at:
             files.vouch()
-            files.renew(MARK_NAME)
-            self._renew_fence()
-            self._renew_at = monotonic() + RENEWAL_S
+            with suppress(TierError):  # a store that refuses writes must still be listed
+                files.renew(MARK_NAME)
+                self._renew_fence()
+                self._renew_at = monotonic() + RENEWAL_S
 
     def _renew_fence(self) -> None:
         self._files.renew(f"{fence.FENCE_PREFIX}0")

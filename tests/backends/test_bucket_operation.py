@@ -5,6 +5,9 @@ They run in process, on a memory store or a mock. `test_tier_bucket.py` uses a r
 
 import os
 import re
+import shutil
+import ssl
+import subprocess
 import threading
 import time
 from contextlib import closing, contextmanager
@@ -19,7 +22,7 @@ pytest.importorskip("obstore")
 
 from obstore.store import MemoryStore
 
-from pinfold.backends.tier import TierIo, TierRefused
+from pinfold.backends.tier import TierFull, TierIo, TierRefused
 from pinfold.backends.tiers import objects, shared, uploads
 from pinfold.backends.tiers.bucket import BucketStore
 from pinfold.backends.tiers.executor import ThreadedExecutor
@@ -40,6 +43,7 @@ def memory(monkeypatch):
     memory = MemoryStore()
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     monkeypatch.setattr(uploads.BucketUploads, "list_incomplete", lambda _: [])
+    monkeypatch.setattr(uploads.BucketUploads, "has_had_versioning", lambda _: False)
     return memory
 
 
@@ -248,13 +252,14 @@ class VersionedBucket:
 
 
 @pytest.mark.parametrize("method", ["put", "head", "get", ""])
-def test_any_response_that_names_a_version_makes_a_leftover(memory, method):
+def test_any_read_that_names_a_version_makes_a_leftover(memory, method):
+    """Garage names one for each put, and has no versioning."""
     memory.put("mark", b"c1 cold")
     store = BucketStore("s3://bucket")
     store._objects._s3 = VersionedBucket(memory, method)
     assert store.check(WAIT_S, write=True) == "c1 cold"
     found = [(each.is_confirmed, "versioned" in each.detail) for each in scan(store).leftovers]
-    assert found == ([(True, True)] if method else [])
+    assert found == ([(True, True)] if method in ("head", "get") else [])
 
 
 def test_only_the_last_page_of_a_listing_sweeps(memory, monkeypatch):
@@ -269,11 +274,14 @@ def test_only_the_last_page_of_a_listing_sweeps(memory, monkeypatch):
 
 
 @contextmanager
-def serve(handler):
+def serve(handler, tls=None):
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
-            with local_aws_environment(f"http://127.0.0.1:{server.server_port}"):
+            scheme = "https" if tls else "http"
+            with local_aws_environment(f"{scheme}://127.0.0.1:{server.server_port}"):
                 yield
         finally:
             server.shutdown()
@@ -298,8 +306,10 @@ def serve_responses(respond):
         yield requests
 
 
-def test_deletion_is_a_plain_request_with_the_environments_options(monkeypatch):
-    with serve_responses(lambda _: 204) as requests:
+@pytest.mark.parametrize("bundle", ["", ssl.get_default_verify_paths().cafile or ""])
+def test_deletion_is_a_plain_request_with_the_environments_options(monkeypatch, bundle):
+    with serve_responses(lambda _: 204) as requests, monkeypatch.context() as patch:
+        patch.setenv("AWS_CA_BUNDLE", bundle)
         monkeypatch.setenv("AWS_USER_AGENT", "site/1")
         objects.BucketFiles("s3://bucket").remove("name")
         monkeypatch.setenv("AWS_TIMEOUT", "soon")
@@ -356,6 +366,11 @@ def serve_uploads(keys, statuses):
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
+            if self.path.endswith("?versioning"):
+                self.send_response(200)
+                self.end_headers()
+                self.wfile.write(b"<VersioningConfiguration/>")
+                return
             after = parse_qs(urlsplit(self.path).query).get("key-marker", [""])[0]
             key, *others = [each for each in sorted(keys) if each > after]
             self.respond(
@@ -401,10 +416,13 @@ def test_sweep_aborts_only_uploads_of_its_own_prefix():
     [
         ({"GET": 403}, False, "(AccessDenied): allow s3:ListBucketMultipartUploads"),
         ({"GET": 501}, False, "may remain in s3://bucket/kv"),
+        ({"GET": 503}, False, "(SlowDown): check the service"),
         ({"DELETE": 403}, True, "(AccessDenied): allow s3:AbortMultipartUpload"),
+        ({"DELETE": 503}, True, "(SlowDown): check the service"),
     ],
 )
-def test_refused_sweep_reports_a_leftover(statuses, is_confirmed, advice):
+def test_failed_sweep_reports_a_leftover(monkeypatch, statuses, is_confirmed, advice):
+    monkeypatch.setattr(uploads, "ATTEMPTS", 1)
     with serve_uploads([UPLOAD], statuses):
         sweep = BucketStore("s3://bucket/kv").sweep("cold", has_writers=False)
     (leftover,) = sweep.leftovers
@@ -412,14 +430,85 @@ def test_refused_sweep_reports_a_leftover(statuses, is_confirmed, advice):
     assert advice in leftover.detail
 
 
-def test_sweep_fails_while_a_retry_may_succeed(monkeypatch):
+def test_sweep_names_a_service_that_is_unreachable(monkeypatch):
     monkeypatch.setattr(uploads, "ATTEMPTS", 1)
-    with serve_uploads([UPLOAD], {"GET": 503}):
+    with serve_uploads([UPLOAD], {}):
         store = BucketStore("s3://bucket/kv")
-        with pytest.raises(TierIo, match="SlowDown"):
-            store.sweep("cold")
-    with pytest.raises(TierIo, match="Could not connect"):
-        store.sweep("cold")
+        assert store.sweep("cold").uploads
+    (leftover,) = store.sweep("cold").leftovers
+    assert (leftover.is_confirmed, "Could not connect" in leftover.detail) == (False, True)
+
+
+def make_constant_handler(status, body, headers=()):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response_only(status)
+            for header in headers:
+                self.send_header(*header)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body.encode())
+
+        do_PUT = do_GET  # noqa: N815
+
+    return Handler
+
+
+@pytest.mark.parametrize(
+    ("header", "is_minio"),
+    [(("Server", "MinIO"), True), (("X-Amz-Id-2", "d" * 64), True), (("X-Amz-Id-2", "Q="), False)],
+)
+def test_minio_is_recognized_also_behind_a_proxy(header, is_minio):
+    with serve(make_constant_handler(200, "<Result/>", [header])):
+        assert len(BucketStore("s3://bucket/kv").sweep("cold").leftovers) == is_minio
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "message", "kind"),
+    [
+        (403, "AccessDenied", "Forbidden: Bucket size quota is reached", TierFull),
+        (400, "XMinioAdminBucketQuotaExceeded", "", TierFull),
+        (403, "AccessDenied", "Access Denied.", shared.Misconfigured),
+    ],
+)
+def test_quota_is_not_called_a_missing_permission(status, code, message, kind):
+    body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
+    with serve(make_constant_handler(status, body)), pytest.raises(kind):
+        objects.BucketFiles("s3://quota").put_object("name")
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [
+        ("SSL_CERT_FILE", "{}/ca.pem"),
+        ("SSL_CERT_DIR", "{}"),
+        ("AWS_CA_BUNDLE", "{}/ca.pem"),
+        ("AWS_ALLOW_INVALID_CERTIFICATES", "true"),
+        ("AWS_USER_AGENT", "trusts nothing"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
+def test_both_libraries_trust_the_same_authorities(monkeypatch, tmp_path, variable, value):
+    monkeypatch.setattr(uploads, "ATTEMPTS", 1)
+    create = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1"
+    extensions = "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    for options in (
+        "-subj /CN=ca -out ca.pem -keyout ca.key",
+        f"-subj /CN=s3 -out s3.crt -keyout s3.key -CA ca.pem -CAkey ca.key {extensions}",
+    ):
+        subprocess.run(f"{create} {options}".split(), cwd=tmp_path, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "s3.crt", tmp_path / "s3.key")
+    handler = make_constant_handler(200, "<ListBucketResult/>")
+    with serve(handler, context), monkeypatch.context() as patch:
+        patch.setenv(variable, value.format(tmp_path))
+        with closing(BucketStore("s3://bucket/kv")) as store:
+            details = [each.detail for each in store.sweep("cold").leftovers]
+            if variable == "AWS_USER_AGENT":
+                assert "the certificate is not trusted: set AWS_CA_BUNDLE" in details[0]
+            else:
+                assert (details, store.copies()) == ([], ())
 
 
 def test_sweep_uses_the_environment_and_not_the_home_folder(monkeypatch, tmp_path):

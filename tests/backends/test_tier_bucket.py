@@ -1,4 +1,4 @@
-"""Tests of an S3 bucket as the shared store, on a real S3 server."""
+"""Tests of an S3 bucket as the shared store, on SeaweedFS, MinIO and Garage."""
 
 import json
 import os
@@ -16,7 +16,7 @@ import pytest
 pytest.importorskip("obstore")
 
 import pinfold
-from pinfold.backends.tier import TierCorrupt, TierIo
+from pinfold.backends.tier import TierCorrupt, TierFull, TierIo
 from pinfold.backends.tiers import bucket, staged
 from pinfold.backends.tiers.bucket import BucketStore
 from pinfold.backends.tiers.filetier import partial_file_name, published_file_name
@@ -38,30 +38,35 @@ from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.compatibility.releases import ROOT, run_server
 from tests.support import partial_hits
 from tests.support.processes import FAST, PINFOLD, make_cli_runner, suspend
+from tests.support.s3_services import PROGRAMS, RUNNERS, run_garage_command
 from tests.support.seaweed import (
     BUCKET,
     connect_s3,
     fetch,
     list_uploads,
     observe_downloads,
-    run_seaweed,
     start_upload,
 )
 from tests.support.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(
-        not shutil.which("weed"), reason="needs SeaweedFS's `weed` on PATH (conda-forge: seaweedfs)"
-    ),
-]
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module", params=PROGRAMS)
+def service(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def server_folder(service, tmp_path_factory):
+    yield (folder := tmp_path_factory.mktemp(service))
+    shutil.rmtree(folder)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def s3_server(tmp_path_factory):
-    with run_seaweed(folder := tmp_path_factory.mktemp("seaweed")) as process:
+def s3_server(service, server_folder):
+    with RUNNERS[service](server_folder) as process:
         yield process
-    shutil.rmtree(folder)
 
 
 @pytest.fixture
@@ -356,7 +361,7 @@ def move_to_bucket(cache, key):
     wait_until(lambda: [copy.node for copy in cache.describe(key).copies] == ["cold"])
 
 
-def test_purge_aborts_the_uploads_without_a_running_owner(bucket_url, capfd):
+def test_purge_aborts_the_uploads_without_a_running_owner(bucket_url, service, capfd):
     s3 = connect_s3()
     prefix = bucket_url.rpartition("/")[2]
     with (
@@ -376,7 +381,11 @@ def test_purge_aborts_the_uploads_without_a_running_owner(bucket_url, capfd):
             "--endpoints", cluster.endpoint, "evict", "--tenant=team", "--timeout=15s", "--json"
         )
 
-        assert (result.data["leftovers"], list_uploads(s3, BUCKET, prefix)) == ([], kept)
+        assert list_uploads(s3, BUCKET, prefix) == kept
+        notices = [
+            (each["is_confirmed"], "MinIO" in each["detail"]) for each in result.data["leftovers"]
+        ]
+        assert notices == ([(False, True)] if service == "minio" else [])
         assert list(cache.get_cache(other).data) == [b"k", b"v"]
 
 
@@ -397,7 +406,45 @@ def test_purge_succeeds_with_a_notice_if_uploads_cannot_be_listed(bucket_url, ca
     assert BucketStore(bucket_url).copies() == ()
 
 
-def test_purge_names_a_versioned_bucket(capfd):
+def test_bucket_at_its_quota_is_full_and_can_be_emptied(service, server_folder):
+    if service != "garage":
+        pytest.skip("only Garage has a quota of objects")
+    connect_s3().create_bucket(Bucket="limited")
+    Suite.put(store := BucketStore("s3://limited/kv"), sample := make_sample(1))
+    assert run_garage_command(server_folder, "bucket set-quotas --max-objects 1 limited")
+
+    def is_full():
+        try:
+            store.probe_write()
+        except TierFull:
+            return True
+
+    wait_until(is_full, "Garage has counted the object")
+    store.release_in(1, sample.instance)
+    assert store.copies() == ()
+
+
+def test_old_versions_are_named_without_the_permission_to_ask(service):
+    if service == "garage":
+        pytest.skip("Garage has no versioning")
+    s3 = connect_s3()
+    s3.create_bucket(Bucket="unasked")
+
+    def find_leftovers(status):
+        s3.put_bucket_versioning(Bucket="unasked", VersioningConfiguration={"Status": status})
+        with observe_downloads(bool, denied=b"GET /unasked?versioning"):
+            (store := BucketStore("s3://unasked/kv")).probe_write()
+            leftovers = store.sweep("cold").leftovers
+        return [each.is_confirmed for each in leftovers if "version" in each.detail]
+
+    assert find_leftovers("Enabled") == [True]
+    assert find_leftovers("Suspended") == [service != "minio"]
+
+
+def test_purge_names_a_versioned_bucket(service, capfd):
+    if service == "garage":
+        pytest.skip("Garage has no versioning")
+
     def set_versioning(status):
         s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": status})
 
@@ -411,7 +458,8 @@ def test_purge_names_a_versioned_bucket(capfd):
     with make_cluster_with_bucket(url) as cluster, pinfold.connect(cluster.endpoint) as cache:
         cli = make_cli_runner(capfd, ("--endpoints", f"main={cluster.endpoint}"))
         move_to_bucket(cache, make_key(0))
-        assert judge(url).verdict == OK
+        assert judge(url).verdict == (WARN if service == "minio" else OK)
+        assert "versioned" not in judge(url).sentence
         set_versioning("Enabled")
         assert (judge(url).verdict, "is or was versioned" in judge(url).sentence) == (WARN, True)
         move_to_bucket(cache, make_key(1))
@@ -425,4 +473,5 @@ def test_purge_names_a_versioned_bucket(capfd):
         kept = [each["Key"] for each in versions if each["Key"].endswith(".blocks")]
         assert [BucketFiles(f"s3://{name}").exists(key) for key in kept] == [False, False]
     set_versioning("Suspended")
-    assert [judge(each).verdict for each in (url, f"{url}-unmarked")] == [WARN, WARN]
+    for finding in map(judge, (url, f"{url}-unmarked")):
+        assert (finding.verdict, "is or was versioned" in finding.sentence) == (WARN, True)

@@ -36,6 +36,8 @@ TOOLS = (
     "etcdctl",
     "promtool",
     "weed",
+    "minio",
+    "garage",
     "redis-server",
     "kube-apiserver",
 )

@@ -23,7 +23,7 @@ fetch = build_opener(ProxyHandler({})).open
 
 
 @contextmanager
-def local_aws_environment(endpoint):
+def local_aws_environment(endpoint, key="dummy", secret="dummy"):
     """Point the AWS environment variables at `endpoint`, with dummy keys and no proxies.
 
     Without them, obstore would contact AWS and the instance metadata service.
@@ -37,8 +37,8 @@ def local_aws_environment(endpoint):
             patch.delenv(name)
         for name in ("AWS_ENDPOINT_URL", "AWS_METADATA_ENDPOINT"):
             patch.setenv(name, endpoint)
-        for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-            patch.setenv(name, "dummy")
+        patch.setenv("AWS_ACCESS_KEY_ID", key)
+        patch.setenv("AWS_SECRET_ACCESS_KEY", secret)
         yield
 
 
@@ -50,8 +50,8 @@ def connect_s3():
         "s3",
         region_name="us-east-1",
         endpoint_url=os.environ["AWS_ENDPOINT_URL"],
-        aws_access_key_id="dummy",
-        aws_secret_access_key="dummy",
+        aws_access_key_id=os.environ["AWS_ACCESS_KEY_ID"],
+        aws_secret_access_key=os.environ["AWS_SECRET_ACCESS_KEY"],
     )
 
 
@@ -62,8 +62,8 @@ def start_upload(s3, bucket, key):
 
 
 def list_uploads(s3, bucket, prefix):
-    uploads = s3.list_multipart_uploads(Bucket=bucket, Prefix=prefix).get("Uploads", [])
-    return sorted(each["Key"] for each in uploads)
+    uploads = s3.list_multipart_uploads(Bucket=bucket).get("Uploads", [])  # MinIO takes no prefix
+    return sorted(each["Key"] for each in uploads if each["Key"].startswith(prefix))
 
 
 @contextmanager
@@ -73,6 +73,7 @@ def observe_downloads(on_bytes, *, denied=None):
     It answers a request that starts with the bytes `denied` itself, as a policy would.
     """
     port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
+    keys = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
 
     def forward(client, *_):
         with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as server:
@@ -92,7 +93,7 @@ def observe_downloads(on_bytes, *, denied=None):
         proxy.socket.listen(128)
         Thread(target=proxy.serve_forever, daemon=True).start()
         try:
-            with local_aws_environment(f"http://127.0.0.1:{proxy.server_address[1]}"):
+            with local_aws_environment(f"http://127.0.0.1:{proxy.server_address[1]}", *keys):
                 yield
         finally:
             proxy.shutdown()

@@ -108,7 +108,7 @@ def _probe_stores(
     metadata = probe_metadata(settings, backups) if uses_metadata else None
     is_own_cell = has_node and (not roles.node_cells or settings.site.cell in roles.node_cells)
     shared = tuple(
-        (name, probe_shared_store(store))
+        (name, probe_shared_store(store, name))
         for name, store in settings.stores.items()
         # An operator can reach a bucket from any host.
         if is_own_cell or (_is_site_operator(settings, roles) and isinstance(store.path, str))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -11,13 +11,16 @@ from typing import Final
 from attrs import frozen
 
 from pinfold.backends.tiers.files import MARK_NAME
+from pinfold.backends.tiers.shared import SharedStore
+from pinfold.backends.tiers.timed_calls import TimedCalls
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure
 from pinfold.cli.doctor.folders import FolderSpace, free_disk_bytes, probe_for_hang, probe_space
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName
 from pinfold.settings import StoreSettings
 from pinfold.settings.memory import describe_memory_overcommit
-from pinfold.settings.sources import Config
+from pinfold.settings.plugins import open_custom_shared_store
+from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
 
@@ -63,7 +66,12 @@ class ProbedBucket:
     """Why a purge would leave data in the bucket."""
 
 
-ProbedSharedStore = ProbedStoreFolder | ProbedBucket | ProbeFailure
+@frozen
+class ProbedBackend:
+    backend: str
+
+
+ProbedSharedStore = ProbedStoreFolder | ProbedBucket | ProbedBackend | ProbeFailure
 
 
 def probe_tiers(config: Config) -> ProbedTiers:
@@ -106,8 +114,10 @@ def _probe_disk(data: Path, needed_bytes: int) -> ProbedDisk | ProbeFailure:
     return ProbedDisk(data, space, is_read_only, has_unmarked_copies)
 
 
-def probe_shared_store(store: StoreSettings) -> ProbedSharedStore:
+def probe_shared_store(store: StoreSettings, name: str = "NAME") -> ProbedSharedStore:
     path = store.path
+    if store.backend:
+        return _probe_backend(name, store)
     if store.compression != "none" and not find_spec("zstandard"):
         return ProbeFailure("compressed stores need zstandard: pip install '.[zstd]' in a clone")
     if isinstance(path, str):
@@ -121,11 +131,27 @@ def probe_shared_store(store: StoreSettings) -> ProbedSharedStore:
     return ProbedStoreFolder(path, probe_space(path, free_disk_bytes(path), store.capacity_bytes))
 
 
+def _probe_backend(name: str, settings: StoreSettings) -> ProbedBackend | ProbeFailure:
+    def open_and_use() -> None:
+        with closing(open_custom_shared_store(name, settings)) as store:
+            if isinstance(store, SharedStore):
+                store.check(write=True)
+            else:
+                store.copies()
+
+    try:
+        with closing(TimedCalls()) as calls:  # the user's code may hang
+            calls.run(open_and_use)
+    except (WorldError, ConfigError, OSError) as error:
+        return ProbeFailure(f"{settings.backend}: {error}")
+    return ProbedBackend(settings.backend)
+
+
 def _probe_bucket(url: str) -> ProbedBucket | ProbeFailure:
     try:
-        store = open_shared_store(url)
-        mark = store.check(10, write=True)
-        leftovers = store.sweep(NodeName(url)).leftovers
+        with closing(open_shared_store(url)) as store:
+            mark = store.check(10, write=True)
+            leftovers = store.sweep(NodeName(url)).leftovers
     except WorldError as error:
         return ProbeFailure(str(error))
     return ProbedBucket(url, mark, tuple(each.detail for each in leftovers))
@@ -170,6 +196,8 @@ def judge_shared_store(name: str, store: ProbedSharedStore) -> Finding:
     subject = f"stores.{name}"
     if isinstance(store, ProbeFailure):
         return Finding(subject, FAIL, store.message)
+    if isinstance(store, ProbedBackend):
+        return Finding(subject, OK, f"{store.backend} opens and responds")
     if isinstance(store, ProbedBucket):
         mark = f"marked {store.mark!r}" if store.mark else "not marked yet"
         message = f"{store.url} is readable and writable, and {mark}"
