@@ -103,7 +103,8 @@ def make_kv_transfer_config(endpoint: str) -> dict[str, Any]:
         "kv_connector": "PinfoldConnector",
         "kv_connector_module_path": "pinfold.engines.vllm",
         "kv_role": "kv_both",
-        "kv_connector_extra_config": {"endpoint": endpoint},
+        # This program checks loads, so it also wants those that are slower than recomputing.
+        "kv_connector_extra_config": {"endpoint": endpoint, "recompute_slow_loads": False},
     }
 
 
