@@ -32,7 +32,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
 from tests.support.cuda_double import IS_REAL, make_gpu
 from tests.support.device_path import DEVICE, device_path_fixture  # noqa: F401  a fixture
 from tests.support.torch_operations import log_all_threads
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 MIB = 2**20
 SIZES = {"DRAM": {"dram": "128MiB"}, "HBM": {"dram": "16MiB", "hbm": "128MiB"}}
@@ -215,22 +215,24 @@ def test_batches_are_fetched_together_and_uploaded_by_the_caller(gpu, cache, mon
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (12 * 8_192, 0)
 
 
-def test_device_path_gets_whole_packs(path, cache, monkeypatch):
+def test_device_path_gets_whole_packs(path, monkeypatch):
     limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
     for name in "BATCH_BYTES_MAX", "STORE_BYTES_MIN":
         monkeypatch.setattr(transfers, name, 8_192)
     fetchers = record_fetches(monkeypatch)
     lengths = []
-    run_requests = cache._run_requests
+    run_requests = LocalCache._run_requests
 
-    def record_length(requests, timeout_ms):
+    def record_length(cache, requests, timeout_ms):
         lengths.append(len(requests))
-        return run_requests(requests, timeout_ms)
+        return run_requests(cache, requests, timeout_ms)
 
-    monkeypatch.setattr(cache, "_run_requests", record_length)
-    make_small_prompt(cache).check_round_trip()
+    monkeypatch.setattr(LocalCache, "_run_requests", record_length)
+    with LocalCache("16MiB") as cache:
+        make_small_prompt(cache).check_round_trip()
+        assert path.registered
+    wait_until(lambda: not path.registered, "the registrations have ended with the cache")
     assert (fetchers, lengths) == ([], [4] * 6)
-    assert path.registered
 
 
 def test_load_needs_no_thread(gpu, cache, monkeypatch):
