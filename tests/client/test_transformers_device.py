@@ -314,6 +314,13 @@ def test_window_is_not_lent_while_a_fetch_may_write_to_it(gpu, cache, monkeypatc
         assert late_buffers == []
 
 
+def test_large_block_takes_the_large_window(gpu, monkeypatch):
+    limit_buffers(monkeypatch, pack_bytes=MIB, window_bytes=4_096)
+    block = torch.zeros(8 * 4_096, dtype=torch.uint8, device="cuda")
+    assert tensors.download_blocks([[block]]) == [bytes(len(block))]
+    assert (gpu.bus_bytes, gpu.pageable_bytes) == (len(block), 0)
+
+
 def test_page_locked_memory_is_bounded_for_any_threads_and_sizes(gpu, monkeypatch):
     limit_buffers(monkeypatch, pack_bytes=MIB, window_bytes=16_384)
     pinned = []

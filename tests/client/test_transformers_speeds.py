@@ -163,6 +163,20 @@ def test_fast_stores_end_if_their_hits_are_slow(start):
     assert program.stores == 2
 
 
+def test_store_of_a_batch_does_not_count_as_its_prefill(start):
+    program = start()
+    program.store = 10
+    samples = {"do_sample": True, "num_return_sequences": 2}
+    assert program.list_hits(5, **samples) == [False, True, True, True, False]
+
+
+def test_store_of_many_states_is_judged_by_its_longest_hit(start, monkeypatch):
+    monkeypatch.setattr(cached_call, "STATE_TOKENS", CHUNK)
+    program = start("LFM2")
+    *_, last = [program.ask_new(tokens=8 * CHUNK + 1) for _ in range(5)]
+    assert last == pytest.approx(1)
+
+
 def test_slow_source_leaves_the_hits_of_a_fast_one(start, monkeypatch):
     program = start()
     source = ""
