@@ -34,6 +34,7 @@ MLA = {
     "q_lora_rank": None,
     "num_experts_per_tok": 2,
 }
+CHECKSUM_BYTES = 48 << 20
 LLAMA_8B_KV = {"num_hidden_layers": 32, "num_attention_heads": 8, "num_key_value_heads": 8}
 
 
@@ -48,10 +49,13 @@ def serve_prompt_twice(folder, shape, **options):
     [({}, "auto"), ({}, "fp8"), (SLIDING, "auto"), (MLA, "auto")],
     ids=["dense", "fp8", "sliding_window", "mla"],
 )
-def test_each_rank_hits_with_one_context_and_no_device_memory(
+def test_each_rank_hits_with_one_context_and_little_device_memory(
     tmp_path, empty_tenant_options, shape, dtype, ranks
 ):
-    """The reference is the same engine without pinfold, which fills vLLM's memory budget."""
+    """The reference is the same engine without pinfold, which fills vLLM's memory budget.
+
+    Loads through host memory take no device memory, but the checksum of the weights does.
+    """
     options = {"tensor_parallel_size": ranks, "kv_cache_dtype": dtype}
     transfer = make_kv_transfer_config(**empty_tenant_options)
     result, log = serve_prompt_twice(tmp_path, shape, kv_transfer_config=transfer, **options)
@@ -67,7 +71,7 @@ def test_each_rank_hits_with_one_context_and_no_device_memory(
     assert reference["cached"] == [0, 0]
     assert reference["blocks"] == result["blocks"]
     for peak, reference_peak in zip(result["peak_bytes"], reference["peak_bytes"], strict=True):
-        assert peak <= reference_peak
+        assert peak <= reference_peak + CHECKSUM_BYTES
 
 
 def test_engine_hits_with_a_kv_cache_of_fixed_size(tmp_path, empty_tenant_options):
