@@ -15,18 +15,18 @@ from benchmarks.gpu.report import Report
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 TENSOR_TESTS: Final = (
-    "tests/backends/test_device_*.py",
     "tests/backends/test_tier_hbm.py",
     "tests/client/test_cuda.py",
-    "tests/client/test_device_*.py",
     "tests/client/test_tensors.py",
-    "tests/client/test_weight_sums.py",
     "tests/embed/test_in_place.py",
 )
-MODEL_TESTS: Final = (
+KERNEL_TESTS: Final = (
+    "tests/backends/test_device_*.py",
+    "tests/client/test_device_*.py",
     "tests/client/test_transformer.py",
     "tests/client/test_transformers_adapter.py",
     "tests/client/test_transformers_device.py",
+    "tests/client/test_weight_sums.py",
 )
 WORKERS_MAX: Final = 8
 """Each has its own CUDA context, and compiles its own kernels."""
@@ -35,8 +35,8 @@ QUOTED_FAILURES_MAX: Final = 20
 
 
 def run_device_tests(plan: Plan, report: Report) -> None:
-    # The stand-in computes no model.
-    patterns = TENSOR_TESTS if plan.device is Device.STAND_IN else TENSOR_TESTS + MODEL_TESTS
+    # The stand-in runs no kernels, neither those of a model nor those of pinfold.
+    patterns = TENSOR_TESTS if plan.device is Device.STAND_IN else TENSOR_TESTS + KERNEL_TESTS
     files = [str(file.relative_to(ROOT)) for each in patterns for file in sorted(ROOT.glob(each))]
     command = [
         *(sys.executable, "-m", "pytest", "-q", "-rfEs", "--tb=short", "--durations=10"),

@@ -61,6 +61,14 @@ int cuCtxGetCurrent(long *context) {
   *context = has_context[current_device] ? current_device + 1 : 0;
   return 0;
 }
+static __thread int pushed_devices[8], pushed_count;
+int cuDeviceGet(int *handle, int device) { *handle = device; return 0; }
+int cuCtxPushCurrent_v2(long context) {
+  pushed_devices[pushed_count++] = current_device;
+  current_device = context - 1;
+  return 0;
+}
+int cuCtxPopCurrent_v2(long *context) { current_device = pushed_devices[--pushed_count]; return 0; }
 int cuCtxSetCurrent(long context) { if (context) current_device = context - 1; return 0; }
 
 // Memory
@@ -155,6 +163,16 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMe
                             cudaStream_t stream) {
   memmove(to, from, size);
   return count_operation();
+}
+int cuMemHostRegister_v2(void *start, size_t size, unsigned flags) {
+  return fail_host_register ? cudaErrorMemoryAllocation : add_region(start, size, cudaMemoryTypeHost);
+}
+int cuMemHostUnregister(void *start) { return cudaHostUnregister(start); }
+int cuMemcpyAsync(char *to, const char *from, size_t size, void *stream) {
+  // Each end lies within one allocation or registration.
+  if (!find_region(to) || find_region(to) != find_region(to + size - 1)) abort();
+  if (!find_region(from) || find_region(from) != find_region(from + size - 1)) abort();
+  return cudaMemcpyAsync(to, from, size, cudaMemcpyDefault, stream);
 }
 static int copy_batch(char **to, char **from, size_t *sizes, size_t count) {
   for (size_t i = 0; i < count; i++) memmove(to[i], from[i], sizes[i]);

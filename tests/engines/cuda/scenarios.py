@@ -5,6 +5,7 @@ A fork server imports this module once. The results come from the runtime's own 
 
 import ctypes
 import multiprocessing
+import os
 import time
 from unittest.mock import patch
 
@@ -66,9 +67,11 @@ def stop_connector_and_list_contexts(worker):
     return list_contexts()
 
 
-def serve_prompt_twice(model, can_pin=True, **options):
+def serve_prompt_twice(model, can_pin=True, has_device_path=False, **options):
     """Start an engine, and send a prompt before and after a reset of its own prefix cache."""
     set_runtime_flag("fail_host_register", not can_pin)
+    if has_device_path:
+        os.environ["STAND_IN_DEVICE_PATH"] = "1"
     llm = LLM(str(model), **ENGINE | options)
     core = llm.llm_engine.engine_core.engine_core
     sampling = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, detokenize=False)

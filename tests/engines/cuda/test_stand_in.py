@@ -74,6 +74,17 @@ def test_each_rank_hits_with_one_context_and_little_device_memory(
         assert peak <= reference_peak + CHECKSUM_BYTES
 
 
+@pytest.mark.parametrize(("shape", "ranks"), [({}, 2), (SLIDING, 1), (MLA, 1)])
+def test_each_rank_loads_straight_to_its_own_device(tmp_path, empty_tenant_options, shape, ranks):
+    transfer = make_kv_transfer_config(**empty_tenant_options)
+    options = {"kv_transfer_config": transfer, "tensor_parallel_size": ranks}
+    result, log = serve_prompt_twice(tmp_path, shape, has_device_path=True, **options)
+    assert result["cached"] == [0, 512]
+    assert log.count("go straight to the device") == ranks
+    assert "through host memory" not in log
+    assert result["contexts"] == [[rank] for rank in range(ranks)]
+
+
 def test_engine_hits_with_a_kv_cache_of_fixed_size(tmp_path, empty_tenant_options):
     """vLLM then creates the connector before its warm-up, instead of after it."""
     transfer = make_kv_transfer_config(**empty_tenant_options)

@@ -4,6 +4,7 @@ Python imports this module at start in every process of `tests/engines/cuda/run`
 """
 
 import ctypes
+import os
 import sys
 import threading
 from importlib.machinery import PathFinder
@@ -60,10 +61,42 @@ def compute_own_operations_on_host(torch):
     ComputeOnHost().__enter__()
 
 
-def skip_triton_kernels(jit):
-    """Only vLLM's kernel for small uploads has an effect, and reports that it ran."""
+def view_words(address, count):
+    return (ctypes.c_int64 * count).from_address(address)
 
-    def run(kernel, *args, **_):
+
+def hash_blocks(blocks, data, stride, size, _constants, _sums, checksums, *_):
+    from xxhash import xxh3_64_intdigest
+
+    for block in range(blocks):
+        memory = (ctypes.c_char * size).from_address(data + block * stride)
+        view_words(checksums, blocks)[block] = xxh3_64_intdigest(memory) % 2**63
+
+
+def copy_segments(count, data, stride, segments, bounds, addresses, expected, found, is_gather, _):
+    offsets = view_words(bounds, segments + 1)
+    for number, address in enumerate(view_words(addresses, count)):
+        block, segment = divmod(number, segments)
+        in_buffer = data + block * stride + offsets[segment]
+        size = offsets[segment + 1] - offsets[segment]
+        if is_gather:
+            ctypes.memmove(in_buffer, address, size)
+        elif address and view_words(expected, count)[block] == view_words(found, count)[block]:
+            ctypes.memmove(address, in_buffer, size)
+
+
+DEVICE_PATH_KERNELS = {"_walk_sums": hash_blocks, "_copy_segments": copy_segments}
+
+
+def skip_triton_kernels(jit):
+    """Only vLLM's kernel for small uploads has an effect, and reports that it ran.
+
+    With STAND_IN_DEVICE_PATH, so have pinfold's. Without it, the device path fails its self-test.
+    """
+
+    def run(kernel, *args, grid, **_):
+        if os.environ.get("STAND_IN_DEVICE_PATH") and kernel.__name__ in DEVICE_PATH_KERNELS:
+            DEVICE_PATH_KERNELS[kernel.__name__](grid[0], *args)
         if kernel.__name__ == "_swap_blocks_kernel":
             sources, targets, sizes = (tensor.cpu().tolist() for tensor in args[:3])
             for source, target, size in zip(sources, targets, sizes, strict=True):
