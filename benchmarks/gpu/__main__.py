@@ -34,15 +34,14 @@ from benchmarks.gpu.report import Figures, Report
 ROOT: Final = Path(__file__).resolve().parents[2]
 FUNCTIONS: Final = {
     "tests": "device_tests:run_device_tests",
-    "hits": "serving:run_hits_and_documents",
-    "documents": "serving:run_hits_and_documents",
+    "hits": "serving:run_hits",
+    "documents": "serving:run_documents",
     "small": "serving:run_small",
     "engines": "serving:run_two_engines",
     "exact": "serving:run_exact",
     "client": "client:measure_client",
     "transformers": "generation:measure_transformers",
 }
-PARTS_WITH_SAME_ENGINES: Final = ("hits", "documents")
 PART_TIMEOUT_S: Final = 270
 PROBE_TIMEOUT_S: Final = 10
 ENVIRONMENT: Final = {
@@ -100,12 +99,8 @@ def list_jobs(plan: Plan, parts: Sequence[str], timeout_s: float) -> Iterator[Jo
         yield Job(
             "checkpoints", f"{__package__}.checkpoints:write_checkpoints", timeout_s, (shapes,)
         )
-    for function in dict.fromkeys(FUNCTIONS[part] for part in parts):
-        names = [name for name in FUNCTIONS if name in parts and FUNCTIONS[name] == function]
-        arguments = (names,) if names[0] in PARTS_WITH_SAME_ENGINES else ()
-        yield Job(
-            " and ".join(names), f"{__package__}.{function}", timeout_s * len(names), arguments
-        )
+    for part in dict.fromkeys(parts):
+        yield Job(part, f"{__package__}.{FUNCTIONS[part]}", timeout_s)
 
 
 def list_missing_checkpoints(plan: Plan, parts: Sequence[str]) -> list[str]:

@@ -148,7 +148,8 @@ def _fill_cache(plan: Plan, report: Report, engine: Engine) -> None:
     """Fill it through the engine, which is the only way into vLLM's offloading."""
     sizes = plan.sizes
     length = sizes.document_tokens // 2  # a shorter prompt takes less time per token
-    capacity_tokens = plan.count_tokens_in(sizes.host_cache_bytes, sizes.large_shape)
+    ssd_bytes = sizes.tiered_ssd_bytes if engine.cache is Cache.TIERED else 0
+    capacity_tokens = plan.count_tokens_in(sizes.host_cache_bytes + ssd_bytes, sizes.large_shape)
     prompts = round(FILLER_SHARE * capacity_tokens / length)
     requests = ((engine, make_prompt(f"filler {number}", length)) for number in range(prompts))
     before = engine.read_counters()

@@ -61,10 +61,8 @@ class Trial:
         return "tokens" if self.compare_loaded_outputs() else "nothing"
 
 
-def measure_hits(
-    plan: Plan, report: Report, part: str, engines: Sequence[Engine], rows: HitRows
-) -> None:
-    """Add each engine's figures to `rows`, where later engines find their references."""
+def measure_hits(plan: Plan, report: Report, part: str, engines: Sequence[Engine]) -> None:
+    rows: HitRows = {}  # where later engines find their references
     for engine in engines:
         with report.step(f"{part} {engine.cache}"):
             trials = [_compute_prompts(engine, length) for length in plan.sizes.lengths]

@@ -31,8 +31,14 @@ class Cache(StrEnum):
     NONE = "none"
     OFFLOADING = "offloading"
     SHARED_MEMORY = "pinfold"
+    TIERED = "tiered"
+    """Shared memory too, but the node has its default SSD tier, to which a full one demotes."""
     TCP = "tcp"
     SSD = "ssd"
+
+    @property
+    def uses_shared_memory(self) -> bool:
+        return self in (Cache.SHARED_MEMORY, Cache.TIERED)
 
     @property
     def is_pinfold(self) -> bool:
@@ -50,6 +56,7 @@ class Sizes(NamedTuple):
     document_tokens: int
     device_cache_bytes: int
     host_cache_bytes: int
+    tiered_ssd_bytes: int
     client_bytes: int
     measurement_s: float
     """The least time over which a rate of requests is measured."""
@@ -68,6 +75,7 @@ FULL: Final = Sizes(
     document_tokens=8_192,
     device_cache_bytes=8 * GIB,
     host_cache_bytes=20 * GIB,
+    tiered_ssd_bytes=8 * GIB,
     client_bytes=GIB,
     measurement_s=3.0,
     exact_documents=24,
@@ -83,6 +91,7 @@ REHEARSAL: Final = Sizes(
     document_tokens=1_024,
     device_cache_bytes=16 * MIB,
     host_cache_bytes=40 * MIB,
+    tiered_ssd_bytes=16 * MIB,
     client_bytes=32 * MIB,
     measurement_s=0.5,
     exact_documents=4,

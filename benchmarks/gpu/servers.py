@@ -114,7 +114,7 @@ def check_load_path(plan: Plan, report: Report, engine: Engine) -> None:
     log = engine.read_log()
     if engine.cache is Cache.TCP:
         report.require(TCP_LOADS in log, f"{engine.name}: the loads did not use TCP")
-    if engine.cache is not Cache.SHARED_MEMORY:
+    if not engine.cache.uses_shared_memory:
         return
     fallbacks = [line for line in log.splitlines() if HOST_LOADS in line]
     is_direct = DIRECT_LOADS in log and not fallbacks
@@ -128,7 +128,8 @@ def _run_node_for(plan: Plan, spec: EngineSpec, name: str) -> AbstractContextMan
     if spec.cache is Cache.SSD:
         # With DRAM, the node would serve every hit but the first from there.
         return run_node(plan, name, ssd_bytes=spec.host_cache_bytes)
-    return run_node(plan, name, dram_bytes=spec.host_cache_bytes)
+    ssd_bytes = plan.sizes.tiered_ssd_bytes if spec.cache is Cache.TIERED else 0
+    return run_node(plan, name, dram_bytes=spec.host_cache_bytes, ssd_bytes=ssd_bytes)
 
 
 @contextmanager

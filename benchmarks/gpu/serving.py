@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from attrs import evolve
 
 from benchmarks.gpu.documents import measure_documents, measure_two_engines
 from benchmarks.gpu.exact import check_exact_loads, specify_checked_engine
-from benchmarks.gpu.hits import HitRows, measure_hits
+from benchmarks.gpu.hits import measure_hits
 from benchmarks.gpu.plan import Cache, Plan
 from benchmarks.gpu.report import Report
 from benchmarks.gpu.servers import EngineSpec, check_load_path, run_engines
@@ -17,29 +16,29 @@ from benchmarks.gpu.servers import EngineSpec, check_load_path, run_engines
 MAIN_CACHES: Final = (Cache.NONE, Cache.OFFLOADING, Cache.SHARED_MEMORY)
 
 
-def run_hits_and_documents(plan: Plan, report: Report, parts: Collection[str]) -> None:
-    """Run one or both parts on the same engines."""
-    caches = plan.select_caches(*Cache) if "hits" in parts else plan.select_caches(*MAIN_CACHES)
-    specs = [_specify_engine(plan, "large", cache, plan.sizes.large_shape) for cache in caches]
-    with run_engines(plan, report, specs) as engines:
-        # The slower caches come last, so that a timeout would lose only their figures.
-        main = [engine for engine in engines if engine.cache in plan.select_caches(*MAIN_CACHES)]
-        others = [engine for engine in engines if engine not in main]
-        rows: HitRows = {}
-        if "hits" in parts:
-            measure_hits(plan, report, "hits", main, rows)
-        if "documents" in parts:
-            measure_documents(plan, report, main)
-        measure_hits(plan, report, "hits", others, rows)
-        for engine in engines:
-            check_load_path(plan, report, engine)
+def run_hits(plan: Plan, report: Report) -> None:
+    caches = plan.select_caches(*MAIN_CACHES, Cache.TCP, Cache.SSD)
+    _measure_hits(plan, report, "hits", caches, plan.sizes.large_shape)
 
 
 def run_small(plan: Plan, report: Report) -> None:
     caches = plan.select_caches(*MAIN_CACHES, Cache.TCP)
-    specs = [_specify_engine(plan, "small", cache, plan.sizes.small_shape) for cache in caches]
+    _measure_hits(plan, report, "small", caches, plan.sizes.small_shape)
+
+
+def _measure_hits(plan: Plan, report: Report, part: str, caches: list[Cache], shape: str) -> None:
+    specs = [_specify_engine(plan, part, cache, shape) for cache in caches]
     with run_engines(plan, report, specs) as engines:
-        measure_hits(plan, report, "small", engines, {})
+        measure_hits(plan, report, part, engines)
+        for engine in engines:
+            check_load_path(plan, report, engine)
+
+
+def run_documents(plan: Plan, report: Report) -> None:
+    caches = plan.select_caches(*MAIN_CACHES, Cache.TIERED)
+    specs = [_specify_engine(plan, "documents", cache, plan.sizes.large_shape) for cache in caches]
+    with run_engines(plan, report, specs) as engines:
+        measure_documents(plan, report, engines)
         for engine in engines:
             check_load_path(plan, report, engine)
 

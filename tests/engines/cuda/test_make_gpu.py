@@ -106,15 +106,11 @@ def test_block_checker_finds_each_wrong_block(tmp_path):
     assert tally == {"pending": 0, "compared": 8, "wrong": 4}
 
 
-def test_hits_and_documents_share_engines_and_checkpoint(plan):
+def test_parts_run_in_order_and_share_a_checkpoint(plan):
     parts = ["documents", "client", "hits"]
-    assert [job.name for job in list_jobs(plan, parts, 1)] == [
-        "checkpoints",
-        "hits and documents",
-        "client",
-    ]
+    assert [job.name for job in list_jobs(plan, parts, 1)] == ["checkpoints", *parts]
     (plan.checkpoints / FULL.large_shape).mkdir()
-    assert [job.name for job in list_jobs(plan, parts, 1)] == ["hits and documents", "client"]
+    assert [job.name for job in list_jobs(plan, parts, 1)] == parts
 
 
 def leave_process_and_die(plan, report):
