@@ -16,3 +16,13 @@ load from a node on the same host goes from its shared memory straight to the de
 
 That path (`backends/tensors.py`) remains for everything that this one cannot do.
 """
+
+import os
+from typing import Final
+
+TRIAL_VARIABLE: Final = "_PINFOLD_GPU_KERNELS"
+
+
+def are_kernels_on() -> bool:
+    """Return whether to use pinfold's Triton kernels. Only `make gpu` and tests turn them on."""
+    return TRIAL_VARIABLE in os.environ

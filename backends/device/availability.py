@@ -10,6 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from pinfold.backends.checksums import compute_checksums
+from pinfold.backends.device import are_kernels_on
 from pinfold.backends.device.copier import (
     BUFFER_BYTES,
     FREE_BYTES_MIN,
@@ -56,6 +57,8 @@ class FallbackOnError:
 
 def get_device_copier(device: Any) -> DeviceCopier | None:
     """Return a CUDA device's copier, or None. The first call compiles and tests the kernels."""
+    if not are_kernels_on():
+        return None
     with _lock:
         if device not in _copiers:
             try:

@@ -30,6 +30,7 @@ from typing import Final
 from benchmarks.gpu.isolation import Job, run_isolated
 from benchmarks.gpu.plan import CHUNK_TOKENS, FULL, REHEARSAL, Cache, Device, Plan, find_device
 from benchmarks.gpu.report import Figures, Report
+from pinfold.backends.device import TRIAL_VARIABLE
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FUNCTIONS: Final = {
@@ -48,6 +49,7 @@ ENVIRONMENT: Final = {
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",
     "DO_NOT_TRACK": "1",
+    TRIAL_VARIABLE: "1",
 }
 CAVEAT: Final = "REHEARSAL without a GPU: these figures mean nothing, and must not be published"
 

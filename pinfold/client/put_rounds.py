@@ -6,6 +6,7 @@ from collections.abc import Generator, Sequence
 from itertools import starmap
 from typing import Any
 
+from pinfold.backends.device import are_kernels_on
 from pinfold.client.buffers import is_tensor
 from pinfold.client.device import LocalDevice, Puts, choose_checksum
 from pinfold.core.ids import Key, Tier, group_id
@@ -26,7 +27,7 @@ def stage_puts(
         algorithm = checksum or choose_checksum(device, group_id(key), tier)
         return len(blocks) == key.blocks and algorithm == "xxh3"
 
-    if puts and all(starmap(is_for_device_path, puts)):
+    if puts and all(starmap(is_for_device_path, puts)) and are_kernels_on():
         from pinfold.client.device_puts import iter_staged_rounds
 
         yield from iter_staged_rounds(puts, run)

@@ -14,6 +14,7 @@ from itertools import compress
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from pinfold.backends.checksums import compute_checksums, fill_and_compute_checksums
+from pinfold.backends.device import are_kernels_on
 from pinfold.backends.tiers.promotion_list import PromotionList
 from pinfold.backends.tiers.slab import Slab, SlabEntry
 from pinfold.client.buffers import Buffer, ReadTarget
@@ -263,7 +264,7 @@ def _upload_to_devices(
     }
     size_bytes = sum([entry.size_bytes for _, entry, _ in reads.values()])
     has_no_other_path = any(type(target) is DeviceTarget for _, _, target in reads.values())
-    if size_bytes < DEVICE_PATH_BYTES_MIN and not has_no_other_path:
+    if (size_bytes < DEVICE_PATH_BYTES_MIN and not has_no_other_path) or not are_kernels_on():
         return set()
     from pinfold.client.device_reads import DeviceRead, upload_groups
 

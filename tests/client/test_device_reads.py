@@ -13,6 +13,7 @@ import torch
 
 import pinfold
 from pinfold import CallFailed, Key, Layout, LocalCache
+from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.device.copier import DeviceCopier
 from pinfold.backends.tiers.slab import Slab
 from pinfold.client import shared_memory
@@ -300,3 +301,13 @@ def test_registration_leaves_another_threads_capture_intact(path, cache, mode):
     graph.replay()
     assert counter.item() == 2
     assert path.registered
+
+
+def test_device_path_is_off_outside_of_trials(path, cache, host_reads, caplog, monkeypatch):
+    monkeypatch.delenv(TRIAL_VARIABLE)
+    cache.put_cache(make_key(3), list(path.make_tensor(KV)))
+    target = transpose_the_target(path, cache)
+    cache.get_into(make_key(3), target)
+    assert torch.equal(target.cpu(), KV)
+    assert (path.copies, len(host_reads), list_fallbacks(caplog)) == ([], 1, [])
+    assert availability.get_device_copier(DEVICE) is None

@@ -19,7 +19,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from pinfold.backends.device import availability, driver, registration, staging
+from pinfold.backends.device import TRIAL_VARIABLE, availability, driver, registration, staging
 from tests.support.cuda_double import IS_REAL, LOCK, DeviceTensor, Stream, make_gpu
 
 DEVICE = torch.device("cuda", 0)
@@ -124,6 +124,7 @@ class DevicePath:
 
     def __init__(self, patch):
         pytest.importorskip("triton", reason="needs Triton: make transformers")
+        patch.setenv(TRIAL_VARIABLE, "1")
         self.gpu = make_gpu(patch)
         self.registered = {}
         """The sizes of the registered pieces of nodes' memory, by address."""

@@ -5,6 +5,7 @@ from functools import cache, partial
 import pytest
 import torch
 
+from pinfold.backends.device import TRIAL_VARIABLE
 from pinfold.engines.identity import tensor_checksums
 from tests.support.cuda_double import IS_REAL
 
@@ -18,6 +19,7 @@ def use_checksum_method(patch, method):
     if not IS_REAL or method == "torch":
         on_cpu = partial(tensor_checksums._sum_on_device, device=torch.device("cpu"))
         patch.setattr(tensor_checksums, "_hash_on_host", on_cpu)
+    patch.setenv(TRIAL_VARIABLE, "1")
     kinds = {"cpu", "cuda"} if method == "kernel" else set()
     patch.setattr(tensor_checksums, "KERNEL_DEVICES", kinds)
     choose_summer = cache(tensor_checksums._choose_summer.__wrapped__)

@@ -17,6 +17,7 @@ from typing import Any, Final
 import torch
 
 from pinfold.backends.checksums import start_xxh3_128
+from pinfold.backends.device import are_kernels_on
 from pinfold.backends.tensors import is_out_of_memory, select_device, view_storage_bytes
 from pinfold.engines.identity.model import LOG
 
@@ -109,7 +110,7 @@ def _draw_bytes(size: int, device: torch.device) -> Any:
 @cache
 def _choose_summer(device: torch.device) -> RowSummer:
     """Return the kernel if it compiles for this device, and there gives the sums of torch."""
-    if device.type not in KERNEL_DEVICES:
+    if device.type not in KERNEL_DEVICES or not are_kernels_on():
         return _sum_with_torch
     sample = _draw_bytes(4 * ROW_BYTES, device)
     spans = [sample[: 2 * ROW_BYTES], sample[:0], sample[WORD.itemsize :]]

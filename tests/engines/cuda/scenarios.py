@@ -17,6 +17,7 @@ from vllm.model_executor.models import registry
 from vllm.v1.executor import multiproc_executor
 
 import pinfold
+from pinfold.backends.device import TRIAL_VARIABLE
 from tests.engines.cuda.simulated_device import SimulatedDevice
 from tests.engines.forked import make_prompt
 from tests.engines.patches import lengthen_lookup_timeouts
@@ -71,7 +72,7 @@ def serve_prompt_twice(model, can_pin=True, has_device_path=False, **options):
     """Start an engine, and send a prompt before and after a reset of its own prefix cache."""
     set_runtime_flag("fail_host_register", not can_pin)
     if has_device_path:
-        os.environ["STAND_IN_DEVICE_PATH"] = "1"
+        os.environ.update({"STAND_IN_DEVICE_PATH": "1", TRIAL_VARIABLE: "1"})
     llm = LLM(str(model), **ENGINE | options)
     core = llm.llm_engine.engine_core.engine_core
     sampling = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, detokenize=False)
