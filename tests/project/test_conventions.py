@@ -88,8 +88,13 @@ MULTI_MODULE_LIBRARIES = {
         "pinfold/workloads/traces/prompts.py",
     ),
     "transitions": ("pinfold/verify/lifecycle.py", "pinfold/verify/course/"),
-    "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
-    "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),
+    "numpy": ("backends/tiers/dram.py", "backends/checksums.py", "backends/device/"),
+    "torch": (
+        "backends/device/driver.py",
+        "backends/tiers/hbm.py",
+        "backends/tensors.py",
+        "pinfold/engines/",
+    ),
 }
 
 # Distributions whose import name differs from their name.
