@@ -26,6 +26,7 @@ KERNEL_TESTS: Final = (
     "tests/client/test_transformer.py",
     "tests/client/test_transformers_adapter.py",
     "tests/client/test_transformers_device.py",
+    "tests/client/test_transformers_weights.py",
     "tests/client/test_weight_sums.py",
 )
 WORKERS_MAX: Final = 8

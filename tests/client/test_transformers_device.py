@@ -15,7 +15,7 @@ import torch
 
 from pinfold import Key, Layout, LocalCache
 from pinfold.backends import tensors
-from pinfold.backends.device import availability
+from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.tiers import hbm
 from pinfold.engines.outage import KnownChunks
 from pinfold.engines.transformers import packing, transfers
@@ -154,6 +154,7 @@ def test_gib_of_an_8b_model_takes_at_most_3_000_operations(gpu, monkeypatch, tie
     if has_path:
         if not IS_REAL:
             pytest.skip("needs a GPU: Triton's interpreter would take minutes")
+        monkeypatch.setenv(TRIAL_VARIABLE, "1")
         availability._copiers.clear()
         assert availability.get_device_copier(DEVICE)
     scale = 1 if IS_REAL else 16
