@@ -15,7 +15,7 @@ import torch
 
 from pinfold import Key, Layout, LocalCache
 from pinfold.backends import tensors
-from pinfold.backends.device import availability
+from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.tiers import hbm
 from pinfold.engines.outage import KnownChunks
 from pinfold.engines.transformers import packing, transfers
@@ -32,7 +32,7 @@ from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
 from tests.support.cuda_double import IS_REAL, make_gpu
 from tests.support.device_path import DEVICE, device_path_fixture  # noqa: F401  a fixture
 from tests.support.torch_operations import log_all_threads
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 MIB = 2**20
 SIZES = {"DRAM": {"dram": "128MiB"}, "HBM": {"dram": "16MiB", "hbm": "128MiB"}}
@@ -154,6 +154,7 @@ def test_gib_of_an_8b_model_takes_at_most_3_000_operations(gpu, monkeypatch, tie
     if has_path:
         if not IS_REAL:
             pytest.skip("needs a GPU: Triton's interpreter would take minutes")
+        monkeypatch.setenv(TRIAL_VARIABLE, "1")
         availability._copiers.clear()
         assert availability.get_device_copier(DEVICE)
     scale = 1 if IS_REAL else 16
@@ -215,22 +216,24 @@ def test_batches_are_fetched_together_and_uploaded_by_the_caller(gpu, cache, mon
     assert (gpu.bus_bytes, gpu.pageable_bytes) == (12 * 8_192, 0)
 
 
-def test_device_path_gets_whole_packs(path, cache, monkeypatch):
+def test_device_path_gets_whole_packs(path, monkeypatch):
     limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
     for name in "BATCH_BYTES_MAX", "STORE_BYTES_MIN":
         monkeypatch.setattr(transfers, name, 8_192)
     fetchers = record_fetches(monkeypatch)
     lengths = []
-    run_requests = cache._run_requests
+    run_requests = LocalCache._run_requests
 
-    def record_length(requests, timeout_ms):
+    def record_length(cache, requests, timeout_ms):
         lengths.append(len(requests))
-        return run_requests(requests, timeout_ms)
+        return run_requests(cache, requests, timeout_ms)
 
-    monkeypatch.setattr(cache, "_run_requests", record_length)
-    make_small_prompt(cache).check_round_trip()
+    monkeypatch.setattr(LocalCache, "_run_requests", record_length)
+    with LocalCache("16MiB") as cache:
+        make_small_prompt(cache).check_round_trip()
+        assert path.registered
+    wait_until(lambda: not path.registered, "the registrations have ended with the cache")
     assert (fetchers, lengths) == ([], [4] * 6)
-    assert path.registered
 
 
 def test_load_needs_no_thread(gpu, cache, monkeypatch):
@@ -310,6 +313,13 @@ def test_window_is_not_lent_while_a_fetch_may_write_to_it(gpu, cache, monkeypatc
         monkeypatch.setattr(Future, "exception", lambda self: may_end.set() or exception(self))
         assert prompt.load(prompt.make_empty_layers()) == 0
         assert late_buffers == []
+
+
+def test_large_block_takes_the_large_window(gpu, monkeypatch):
+    limit_buffers(monkeypatch, pack_bytes=MIB, window_bytes=4_096)
+    block = torch.zeros(8 * 4_096, dtype=torch.uint8, device="cuda")
+    assert tensors.download_blocks([[block]]) == [bytes(len(block))]
+    assert (gpu.bus_bytes, gpu.pageable_bytes) == (len(block), 0)
 
 
 def test_page_locked_memory_is_bounded_for_any_threads_and_sizes(gpu, monkeypatch):
