@@ -91,9 +91,10 @@ class BucketUploads:
         return uploads
 
     def has_had_versioning(self) -> bool:
+        response = {}
         with self._translate_errors():
-            return bool(self._client.get_bucket_versioning(Bucket=self._bucket).get("Status"))
-        return False
+            response = self._client.get_bucket_versioning(Bucket=self._bucket)
+        return bool(response.get("Status"))
 
     def abort(self, upload: Upload) -> None:
         """Delete an upload's parts, unless it has ended."""
@@ -163,9 +164,11 @@ def _choose_authorities() -> str | bool | None:
     texts = [read_ca_bundle()]
     if not (folders or texts[0]):
         return host_file
-    for path in [host_file, *(each for folder in folders for each in Path(folder).glob("*"))]:
+    files = [Path(host_file)] if host_file else []
+    files += [each for folder in folders for each in Path(folder).glob("*")]
+    for file in files:
         with suppress(OSError):
-            texts.append(Path(path).read_bytes() if path else b"")
+            texts.append(file.read_bytes())
     certificates = dict.fromkeys(CERTIFICATE.findall(b"".join(texts)))
     return _create_unnamed_file(b"\n".join(certificates))
 
