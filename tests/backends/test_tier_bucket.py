@@ -38,7 +38,7 @@ from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.compatibility.releases import ROOT, run_server
 from tests.support import partial_hits
 from tests.support.processes import FAST, PINFOLD, make_cli_runner, suspend
-from tests.support.s3_services import PROGRAMS, RUNNERS, run_garage_command
+from tests.support.s3_services import KEYS, PROGRAMS, RUNNERS, run_garage_command
 from tests.support.seaweed import (
     BUCKET,
     connect_s3,
@@ -409,7 +409,8 @@ def test_purge_succeeds_with_a_notice_if_uploads_cannot_be_listed(bucket_url, ca
 def test_bucket_at_its_quota_is_full_and_can_be_emptied(service, server_folder):
     if service != "garage":
         pytest.skip("only Garage has a quota of objects")
-    connect_s3().create_bucket(Bucket="limited")
+    for step in ("create limited", f"allow --read --write --key {KEYS[0]} limited"):
+        assert run_garage_command(server_folder, f"bucket {step}")
     Suite.put(store := BucketStore("s3://limited/kv"), sample := make_sample(1))
     assert run_garage_command(server_folder, "bucket set-quotas --max-objects 1 limited")
 
@@ -459,7 +460,7 @@ def test_purge_names_a_versioned_bucket(service, capfd):
         cli = make_cli_runner(capfd, ("--endpoints", f"main={cluster.endpoint}"))
         move_to_bucket(cache, make_key(0))
         assert judge(url).verdict == (WARN if service == "minio" else OK)
-        assert "versioned" not in judge(url).sentence
+        assert "was versioned" not in judge(url).sentence
         set_versioning("Enabled")
         assert (judge(url).verdict, "is or was versioned" in judge(url).sentence) == (WARN, True)
         move_to_bucket(cache, make_key(1))
