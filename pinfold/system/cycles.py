@@ -46,7 +46,7 @@ class CycleCollector:
         is_due = perf_counter() >= self._due_s
         if gc.isenabled() or not (is_due or new_objects >= OBJECTS_MAX):
             return
-        if new_objects >= BULK_OBJECTS:
+        if new_objects >= BULK_OBJECTS or not self._due_s:  # the first call finds all modules
             gc.freeze()
         gc.collect()
         if len(gc.get_objects()) >= OBJECTS_MAX:
