@@ -251,6 +251,14 @@ def test_lasting_fault_ends_the_stop_after_20_s(fault):
     assert 20_000 <= node.now_ms <= 21_000
 
 
+def test_full_disk_that_turns_read_only_fails_the_stop():
+    node = make_node_with_a_fault("space", bool)
+    node.run_until(19_000)
+    node.loop._detector.writes.note_refusal("", "read-only")
+    node.disk.poll = list
+    assert node.run_until() == 1
+
+
 def test_each_written_copy_prolongs_the_retries():
     node = make_node_with_a_fault("space", lambda node: node.now_ms < 15_000 * len(node.written))
     assert (node.run_until(), node.loop.stop_result.lost_groups) == (0, 0)

@@ -284,6 +284,26 @@ def test_only_an_ended_flush_is_retried() -> None:
     assert fail_all_writes(world, Reason.FAILED) == 3
 
 
+def test_retry_before_a_stop_is_ignored() -> None:
+    assert_ignored(make_context(), events.FlushRetryDue())
+
+
+def test_retry_evicts_for_a_copy_whose_space_another_has_taken() -> None:
+    world = make_node_with_dram_copies(ssd=4)
+    world.step(events.EndAsked())
+    world.fail_io(world.pending_operations(CloneInstance)[0], Reason.FAILED)
+    while world.operations:
+        writes = world.pending_operations(CloneInstance)
+        world.complete_io((writes or world.pending_operations(ReleaseInstance))[0])
+    state = world.node.state
+    state.flush_queue = []
+    for has_evicted in (False, True):
+        flushing.end_eviction_request(state, has_evicted=has_evicted)
+        assert world.node.can_flush_more(world.now) is has_evicted
+    world.step(events.FlushRetryDue())
+    assert world.node.state.eviction_request != NO_SPACE_REQUEST
+
+
 def test_retry_on_a_full_device_deletes_and_evicts_nothing() -> None:
     world = make_node_with_dram_copies(ssd=64)
     world.step(events.EndAsked())

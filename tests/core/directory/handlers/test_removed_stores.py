@@ -52,6 +52,7 @@ def test_removed_store_without_records_is_named_until_it_is_forgotten(is_forgott
     world.restart()
     world.register(N1, cluster="c")
     remove_store(world)
+    world.register(N1, "b2", cluster="c", stores=())
     if is_forgotten:
         world.execute(FORGET)
     name = start_purge(world)
