@@ -24,7 +24,7 @@ from pinfold.system.clock import perf_counter
 INTERVAL_S: Final = 0.2
 OBJECTS_MAX: Final = 2_000
 """This many new objects start a collection early, and this many survivors are frozen."""
-BULK_OBJECTS: Final = 50_000
+BULK_OBJECTS: Final = 10_000
 """This many new objects are records that were loaded at once. They are frozen without a visit."""
 GROWTH_BYTES_MIN: Final = 16 << 20
 """Memory has grown if it exceeds its last level by this much, and by a quarter."""
