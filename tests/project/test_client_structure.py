@@ -5,6 +5,7 @@ import inspect
 import textwrap
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Protocol
@@ -14,12 +15,15 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("pinfold/client", "pinfold/embed", "pinfold/loops/client")
+NEED_TORCH = ("pinfold.client.device_puts", "pinfold.client.device_reads")
 
 
 def import_modules(folder: str) -> list[ModuleType]:
     paths = sorted((ROOT / folder).rglob("*.py"))
     names = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths]
     assert names
+    if find_spec("torch") is None:
+        names = [name for name in names if name not in NEED_TORCH]
     return [import_module(name.removesuffix(".__init__")) for name in names]
 
 
