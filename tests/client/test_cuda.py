@@ -402,6 +402,15 @@ def test_staging_of_device_tensors_takes_no_pageable_memory(gpu):
         assert pageable[0] == is_pageable
 
 
+def test_window_is_writable_after_a_use_in_inference_mode(gpu):
+    pool = tensors.WindowPool({16: 1})
+    device = torch.device("cuda", 0)
+    with torch.inference_mode(), pool.borrow(16, device) as window:
+        address = window.data_ptr()
+    with pool.borrow(16, device) as window:
+        assert window.fill_(1).data_ptr() == address
+
+
 @pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
 @pytest.mark.parametrize("seed", range(4))
 def test_blocks_keep_their_bytes_whether_or_not_they_are_adjacent(gpu, cache, tier, seed):

@@ -1,6 +1,7 @@
 """Puts of device tensors, which the device gathers and hashes."""
 
 import asyncio
+import zlib
 from contextlib import ExitStack
 
 import pytest
@@ -14,6 +15,7 @@ from pinfold import Key, Layout, LocalCache, Tier
 from pinfold.backends import tensors
 from pinfold.backends.device import staging
 from pinfold.client import chains, device_puts
+from pinfold.client.device import HashedBlocks
 from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.device_path import (
@@ -170,3 +172,10 @@ def test_other_puts_stay_on_the_host(path, cache, monkeypatch):
     cache.put_cache(KEYS[4], chunks[4])
     assert list_intact(cache) == list(range(5))
     assert path.copies == []
+
+
+def test_devices_checksums_are_not_taken_for_another_algorithm(cache):
+    blocks = HashedBlocks([each.numpy().tobytes() for each in DATA[0]], checksums=[1, 2])
+    cache.put_cache(KEYS[0], blocks, checksum="crc32")
+    assert list_intact(cache) == [0]
+    assert cache.get_cache(KEYS[0], blocks=[1]).checksums == (zlib.crc32(blocks[1]),)
