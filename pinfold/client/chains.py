@@ -162,12 +162,8 @@ def iter_put_rounds(
     groups = list(groups)
     _check_parent_count(groups, parents)
     calls.check_run_length(options["run"])
-    if options["keep_pin"]:  # an interrupt in a later round would lose the earlier ones' pins
-        yield make_put_requests(groups, parents, **options)
-        return
     done = 0
-    rounds = stage_puts(options["device"], groups, options["tier"], run=options["run"])
-    with closing(rounds):
+    with closing(stage_puts(groups, options["run"])) as rounds:
         for puts in rounds:
             own_parents = list(islice(parents, done, done + len(puts))) if parents else None
             previous = group_id(groups[done - 1][0]) if done else None

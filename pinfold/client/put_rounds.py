@@ -12,27 +12,31 @@ from pinfold.client.device import LocalDevice, Puts, choose_checksum
 from pinfold.core.ids import Key, Tier, group_id
 
 
-def stage_puts(
-    device: LocalDevice | None, puts: Puts, tier: Tier, *, run: int = 1, checksum: str = ""
-) -> Generator[Puts, None, None]:
-    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
-
-    The puts of a round must have ended before the next is requested, or the generator is closed.
-    """
+def should_stage(
+    device: LocalDevice | None, puts: object, tier: Tier, *, keep_pin: bool, checksum: str = ""
+) -> bool:
+    """Return whether these puts are for `stage_puts`. `make_put_request` reports invalid ones."""
 
     def is_for_device_path(key: object, blocks: Sequence[Any]) -> bool:
-        # Anything else is left to `make_put_request`, which also reports what is invalid.
         if not (isinstance(key, Key) and _starts_with_cuda_tensor(blocks)):
             return False
         algorithm = checksum or choose_checksum(device, group_id(key), tier)
         return len(blocks) == key.blocks and algorithm == "xxh3"
 
-    if puts and all(starmap(is_for_device_path, puts)) and are_kernels_on():
-        from pinfold.client.device_puts import iter_staged_rounds
+    # An interrupt or a cancellation after a round would lose that round's pins.
+    if keep_pin or not (isinstance(puts, list | tuple) and puts):
+        return False
+    return all(starmap(is_for_device_path, puts)) and are_kernels_on()
 
-        yield from iter_staged_rounds(puts, run)
-    else:
-        yield puts
+
+def stage_puts(puts: Puts, run: int = 1) -> Generator[Puts, None, None]:
+    """Yield the puts in rounds, with their device tensors as `HashedBlocks` where that is possible.
+
+    The puts of a round must have ended before the next is requested, or the generator is closed.
+    """
+    from pinfold.client.device_puts import iter_staged_rounds
+
+    return iter_staged_rounds(puts, run)
 
 
 def _starts_with_cuda_tensor(blocks: Any) -> bool:

@@ -56,7 +56,7 @@ class Worker:
         return child.process.pid
 
     def move(self, chunk, *, is_load, size=SIZE, timeout_ms=0):
-        rows = [(chunk, 0, (0, size), None, None)]
+        rows = [(chunk, 0, (0, size), None, None, ())]
         return self.process.move(Batch(is_load, TEMPLATE, rows, timeout_ms))
 
     def store_and_load(self):
