@@ -12,6 +12,8 @@ from tests.support.embed_hosts import ROOT, SteppedHost, make_key
 
 OPERATOR_ADVICE = re.compile(r"`pinfold \w| --\w|\b(node|directory|client)\.[a-z_]{3,}")
 NOT_REACHED = {
+    "core/answers.py": "needs a shared store",
+    "core/directory/handlers/retirement.py": "needs a shared store",
     "core/directory/records/capacity.py": "names the setting only for a node that has it",
     "pinfold/loops/client/reachability.py": "needs the built-in transport",
     "pinfold/loops/node/disk_size.py": "needs a disk of default size",
