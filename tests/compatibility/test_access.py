@@ -66,7 +66,7 @@ def test_revocation_works_during_an_upgrade(old, cli, is_directory_old):
     with run_server(directory, CONFIG, "directory"), run_server(node, CONFIG, "node", "--name=n1"):
         result = cli(*REMOVE)
         assert read_as("client-chat") == "Forbidden"
-    assert ("node n1 has an earlier release" in result.err) is not is_directory_old
+    assert "has an earlier release" not in result.err, "every node confirms"
 
 
 @for_last_release
