@@ -109,7 +109,8 @@ def run_up_with_a_gated_disk(folder, prompts):
         "node.ssd_options": f"gate={folder}/gate",
         "node.group": "128KiB",
     }
-    command = [PINFOLD, "--json", "up", "--nodes=1", "--dram=4MiB", "--ssd=8MiB"]
+    command = ["env", "--default-signal=HUP"]  # the tests may run under nohup
+    command += [PINFOLD, "--json", "up", "--nodes=1", "--dram=4MiB", "--ssd=8MiB"]
     command += [f"--data={folder}", *(f"--set={name}={value}" for name, value in values.items())]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as up:
         try:
