@@ -42,7 +42,7 @@ def start_vllm(endpoint: str) -> Iterator[Lookups]:
     keep = f"{VLLM_PINNED_SHARDS * model.shard_bytes}B"
 
     def look_up(request: Any) -> None:
-        manager = engine.scheduler.connector._manager
+        manager = engine.scheduler.connector._catalog
         engine.scheduler.add_request(request)
         lookup = manager.get_lookup(request.request_id).current
         lookup.result.result()

@@ -64,7 +64,7 @@ class Documents:
 
     def __init__(self, engine: ModellessEngine, backlog: Backlog) -> None:
         self._engine = engine
-        self._manager = engine.scheduler.connector._manager
+        self._manager = engine.scheduler.connector._catalog
         self._backlog = backlog
         self._ids: dict[int, list[GroupId]] = {}
         self.usable_since_s: dict[int, float] = {}

@@ -262,6 +262,15 @@ def _start_worker(config: Any, kv: Any, model: Model, rank: int) -> Any:
     return worker
 
 
+class NoHooks:
+    """There are no weights to watch. A mock would keep every step, and slow it down."""
+
+    def __init__(self, *_: Any) -> None:
+        self.make_comparison_due = lambda: None
+        self.load_adapters = lambda _: None
+        self.bind_adapter = lambda _: str
+
+
 def _assert_modes(scheduler: Any, model: Model) -> None:
     assert (scheduler.vllm_config.max_concurrent_batches > 1) == model.is_async
     assert scheduler.max_num_scheduled_tokens == model.step_chunks * CHUNK_TOKENS
@@ -297,7 +306,7 @@ def start_modelless_engine(
             for rank in range(model.ranks):
                 workers.append(_start_worker(config, kv, model, rank))
                 stack.callback(workers[-1].shutdown)
-        with patch("pinfold.engines.vllm.connector.EngineHooks"):  # there are no weights to watch
+        with patch("pinfold.engines.vllm.connector.EngineHooks", NoHooks):
             outputs = StructuredOutputManager(config)
             kind = config.scheduler_config.get_scheduler_cls()
             scheduler = kind(config, kv, outputs, CHUNK_TOKENS, CHUNK_TOKENS)

@@ -21,7 +21,7 @@ def allocate_block_and_list_reallocated(engine):
     new = SimpleNamespace(block_id=5, block_hash=None)
     cached = SimpleNamespace(block_id=6, block_hash=b"hit")
     # vLLM announces each request to all connectors, also if another one loads it.
-    connector._manager.places.add_request("other", priority=0, tokens=1)
+    connector._catalog.places.add_request("other", priority=0, tokens=1)
     connector.update_state_after_alloc(
         SimpleNamespace(request_id="other", block_hashes=[]),
         SimpleNamespace(blocks=([cached, new],)),

@@ -3,7 +3,6 @@
 `test_vllm_weights.py` and `test_vllm_lora.py` run the same hooks in whole engines.
 """
 
-from collections import defaultdict
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +14,6 @@ from vllm.lora.worker_manager import WorkerLoRAManager
 
 from pinfold.engines.identity import Identity, Weights
 from pinfold.engines.vllm import hooks, lora, lora_reads
-from pinfold.engines.vllm.catalog import Prompt
 
 ADAPTER_SLOTS = 2
 ADAPTER_FILE = "adapter_model.safetensors"
@@ -129,15 +127,16 @@ class Core:
         self.workers = [Worker(), Worker()]
         self.model_executor = Executor(self.workers)
         self.connector = Mock()
-        self.connector.connector_scheduler._current_batch_jobs_to_flush = set()
         self.scheduler = Scheduler(self.connector)
         self.identity = Identity("m", {}, lambda: Weights("m", "initial"), log=self.log)
-        self._prompts = defaultdict(Prompt)
         self._numbers = count()
-        catalog = Mock(identity=self.identity, get_request_lookup_record=self._prompts.__getitem__)
+        catalog = Mock(identity=self.identity)
         starting = {"EngineCore": self, "SchedulerInterface": self.scheduler}
         monkeypatch.setattr(hooks, "_find_starting", lambda _, name: starting[name])
-        hooks.EngineHooks(self.connector, catalog)
+        self.catalog = catalog
+        self._hooks = hooks.EngineHooks(catalog, self.connector.forget_transfers)
+        self.connector.reset_cache = self._hooks.make_comparison_due
+        self.connector.build_connector_meta = self._hooks.load_adapters
 
     def is_scheduler_paused(self):
         return False
@@ -153,7 +152,7 @@ class Core:
         number = next(self._numbers)
         request = SimpleNamespace(request_id=number, lora_request=lora_request, arrival_time=number)
         self.scheduler.add_request(request)
-        return self._prompts[number].fingerprint_adapter
+        return self._hooks.bind_adapter(request)
 
     def list_warnings(self):
         return [text % tuple(args) for (text, *args), _ in self.log.warning.call_args_list]

@@ -24,7 +24,7 @@ class TimedEngine:
         self.probes = 0
         monkeypatch.setattr("pinfold.engines.transfer.loads.monotonic", lambda: 0.0)
         monkeypatch.setattr("pinfold.engines.vllm.recompute.monotonic", lambda: self.now_s)
-        policy = engine.scheduler.connector._recompute
+        policy = engine.scheduler.connector._path.recompute
         assert not policy._counts_fixed_costs
         policy._counts_fixed_costs = is_gpu
         engine.forward = self._forward

@@ -20,7 +20,7 @@ class Queue:
 
     def __init__(self, engine, monkeypatch):
         self.engine = engine
-        self.manager = engine.scheduler.connector._manager
+        self.manager = engine.scheduler.connector._catalog
         self.now_s = 0.0
         self.may_load = Event()
         self.is_load_intact = True

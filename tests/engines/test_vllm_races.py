@@ -163,5 +163,5 @@ def test_every_request_finishes_with_the_right_kv(empty_tenant_options, seed):
         complete = [each for each in requests if each.num_output_tokens == each.max_tokens]
         assert len(complete) == len(requests) - steps.counts["aborts"]
         assert pool.get_num_free_blocks() == free_blocks
-        manager = scheduler.connector._manager
+        manager = scheduler.connector._catalog
         assert (manager._prompts, manager._storing) == ({}, {})

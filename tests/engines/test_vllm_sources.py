@@ -122,7 +122,7 @@ def test_source_misses_from_its_timeout_until_a_probe_succeeds(start, model):
     sources.is_ssd_hung = False
     assert sources.serve(ON_SSD) == [0], "this starts the probe"
     assert sources.serve(ON_SSD) == [CHUNKS]
-    manager = sources.engine.scheduler.connector._manager
+    manager = sources.engine.scheduler.connector._catalog
     assert not manager.rates._running
     assert not manager.places._requests
 
@@ -171,7 +171,7 @@ def test_timeout_in_a_quiet_minute_is_logged_by_a_later_hit(start, lines):
 )
 def test_log_says_why_a_slow_hit_is_declined(start, lines, load_s, reason):
     sources = start()
-    rates = sources.engine.scheduler.connector._manager.rates
+    rates = sources.engine.scheduler.connector._catalog.rates
     rates.estimate_prefill_s = lambda *_: 1
     rates.estimate_load_s = lambda _: load_s
     rates.estimate_shared_load_s = lambda _: 1_000 * HOUR_S
@@ -211,7 +211,7 @@ def test_hit_ends_at_its_first_chunk_of_a_hung_source(start, model):
 
 def test_handoff_from_a_hung_source_is_recomputed(start):
     sources = start()
-    ticket = "@".join(sources.engine.scheduler.connector._manager.identity.name)
+    ticket = "@".join(sources.engine.scheduler.connector._catalog.identity.name)
     sources.hang_ssd()
     assert sources.serve(ON_SSD, pinfold_handoff=ticket) == [0]
     assert sources.timeouts == [1]
@@ -239,15 +239,15 @@ def test_aborted_requests_leave_nothing_behind(start):
             engine.step()
         engine.scheduler.finish_requests(names, RequestStatus.FINISHED_ABORTED)
         engine.finish()
-        places = connector._manager.places
+        places = connector._catalog.places
         assert not places._requests
         assert not places._loads
         assert not places._turns._sorted
         assert not places._queued_tokens
-        assert not connector._manager.rates._running
+        assert not connector._catalog.rates._running
     assert sources.serve(IN_DRAM, ON_SSD) == [CHUNKS, 0]
-    assert not connector._recompute._awaited_probes
-    assert not connector._recompute._declined_tokens
+    assert not connector._path.recompute._awaited_probes
+    assert not connector._path.recompute._declined_tokens
 
 
 @SLOW
@@ -264,7 +264,7 @@ def test_hits_return_when_a_suspended_node_resumes(tmp_path):
     ):
         connector = engine.scheduler.connector
         outcomes = Counter()
-        engine.forward = lambda _: outcomes.update(connector._manager.token_counts)
+        engine.forward = lambda _: outcomes.update(connector._catalog.token_counts)
 
         def is_served_as(outcome):
             outcomes.clear()

@@ -75,13 +75,13 @@ def test_limits_hold_with_the_partial_tail_of_a_recurrent_model(
 
 @pytest.fixture
 def guarded(monkeypatch):
-    """A scheduler and a connector whose guarded methods return their argument."""
+    """A scheduler whose guarded method returns its argument."""
     from pinfold.engines.vllm import transfer_params
 
-    guarded = Mock(add_request=lambda request: request, build_connector_meta=lambda step: step)
+    guarded = Mock(add_request=lambda request: request)
     monkeypatch.setattr(transfer_params, "find_starting_scheduler", lambda: guarded)
     monkeypatch.setattr(transfer_params, "log", guarded.log)
-    transfer_params.guard_transfer_params(guarded)
+    transfer_params.guard_transfer_params()
     return guarded
 
 
@@ -93,15 +93,21 @@ def test_params_that_are_no_object_are_dropped_with_a_warning(guarded, params):
 
 
 @pytest.mark.parametrize(("limit", "offered"), [(None, 2), (96, 2), (95, 1), (0, 0)])
-def test_only_states_within_the_limit_are_offered(guarded, limit, offered):
+def test_only_states_within_the_limit_are_offered(limit, offered):
+    from pinfold.engines.vllm.transfer_params import hide_states_beyond_limits
+
     states = [(1, 7, 64), (1, 8, 96)]
     block_state = make_dataclass("BlockState", ["boundary_state_offloads"])({"request": states})
-    guarded.connector_scheduler._req_status = {"request": SimpleNamespace(max_offload_tokens=limit)}
-    step = guarded.build_connector_meta(SimpleNamespace(kv_connector_block_state=block_state))
+    scheduler = Mock(_req_status={"request": SimpleNamespace(max_offload_tokens=limit)})
+    step = hide_states_beyond_limits(
+        scheduler, SimpleNamespace(kv_connector_block_state=block_state)
+    )
     assert step.kv_connector_block_state.boundary_state_offloads == {"request": states[:offered]}
     assert block_state.boundary_state_offloads == {"request": states}, "other connectors get these"
 
 
-def test_step_without_a_block_state_is_passed_on(guarded):
+def test_step_without_a_block_state_is_passed_on():
+    from pinfold.engines.vllm.transfer_params import hide_states_beyond_limits
+
     step = SimpleNamespace(kv_connector_block_state=None)
-    assert guarded.build_connector_meta(step) is step
+    assert hide_states_beyond_limits(Mock(), step) is step

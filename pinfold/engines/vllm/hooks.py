@@ -16,7 +16,7 @@ from enum import Enum, auto
 from functools import partial
 from importlib import import_module
 from inspect import ismethod, signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pinfold.engines.identity import hash_json_value
 from pinfold.engines.identity.comparison_budget import ComparisonBudget
@@ -24,7 +24,6 @@ from pinfold.engines.identity.weight_checksum import compute_weight_checksum, fi
 from pinfold.engines.identity.weight_tracker import Checksum, WeightTracker
 from pinfold.engines.vllm import fences
 from pinfold.engines.vllm.catalog import Catalog
-from pinfold.engines.vllm.compat import allow_repeated_reset
 from pinfold.engines.vllm.guards import find_objects_under_construction
 from pinfold.engines.vllm.lora import LoraAdapters
 from pinfold.engines.vllm.model import describe_unsupported_vllm, log, require_vllm_attributes
@@ -36,6 +35,10 @@ from pinfold.engines.vllm.worker_calls import (
     is_own_call,
     name_call,
 )
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
 
 
 class _Comparison(Enum):
@@ -49,12 +52,14 @@ class _Comparison(Enum):
 
 
 class EngineHooks:
-    """Watches the engine that is constructing `connector`, and renames `catalog.identity`.
+    """Watches the engine that is constructing a connector, and renames `catalog.identity`.
+
+    `forget_transfers` drops what the connector holds of the KV of earlier weights.
 
     The engine keeps this object alive, and not the reverse, so deleting it still frees its memory.
     """
 
-    def __init__(self, connector: Any, catalog: Catalog) -> None:
+    def __init__(self, catalog: Catalog, forget_transfers: Callable[[], object]) -> None:
         core = _find_starting("vllm.v1.engine.core", "EngineCore")
         scheduler = find_starting_scheduler()
         require_vllm_attributes(
@@ -68,7 +73,7 @@ class EngineHooks:
         require_vllm_attributes(scheduler, "get_num_unfinished_requests", "reset_encoder_cache")
         self._core = weakref.proxy(core)
         self._scheduler = weakref.proxy(scheduler)
-        self._connector = connector
+        self._forget_transfers = forget_transfers
         self._catalog = catalog
         self._comparison = _Comparison.NOT_DUE
         self._unknown_call = ""
@@ -84,14 +89,25 @@ class EngineHooks:
             catalog.identity, self._compute_checksum(), log, may_name=catalog.knows_model
         )
         wrap_method(core.model_executor, "collective_rpc", self._on_worker_call)
-        wrap_method(core, "resume_scheduler", self._make_comparison_due)  # ends a wake-up too
-        wrap_method(connector, "reset_cache", self._make_comparison_due)
+        wrap_method(core, "resume_scheduler", self._on_resume)  # ends a wake-up too
         wrap_method(scheduler, "reset_prefix_cache", self._on_reset)
         wrap_method(scheduler, "add_request", self._on_new_request)
         wrap_method(scheduler, "schedule", self._on_schedule)
-        if core.vllm_config.lora_config is not None:
-            wrap_method(connector, "on_new_request", self._attach_adapter)
-            wrap_method(connector, "build_connector_meta", self._load_adapters_of_step)
+
+    def make_comparison_due(self) -> None:
+        """Compare the weights before the next request. Call it when the connector is reset."""
+        self._comparison = _Comparison.DUE
+
+    def bind_adapter(self, request: Request) -> Callable[[], str | None]:
+        """Return what identifies a request's LoRA adapter, as `Prompt.fingerprint_adapter`."""
+        if request.lora_request is None or not self._adapters.is_enabled:
+            return str
+        return partial(self._adapters.fingerprint, request.lora_request)
+
+    def load_adapters(self, step: SchedulerOutput) -> None:
+        """Make the workers read a step's adapters. Call it before the step's chunks are named."""
+        if self._adapters.is_enabled:
+            self._adapters.load_for_step(step, self._scheduler.requests)
 
     def _call_workers(self, function: Callable[..., Any], *args: Any) -> list[Any]:
         return list(self._core.model_executor.collective_rpc(function, args=args))
@@ -136,9 +152,9 @@ class EngineHooks:
         with self._handle_renaming():
             self._tracker.record_update(reason)
 
-    def _make_comparison_due(self, call: Any, *args: Any, **kwargs: Any) -> Any:
-        self._comparison = _Comparison.DUE
-        return call(*args, **kwargs)
+    def _on_resume(self, resume: Any, *args: Any, **kwargs: Any) -> Any:
+        self.make_comparison_due()
+        return resume(*args, **kwargs)
 
     def _on_reset(self, reset: Any, *args: Any, **kwargs: Any) -> bool:
         self._comparison = _Comparison.DUE
@@ -158,12 +174,6 @@ class EngineHooks:
             self._settle_identity()
         return add_request(*args, **kwargs)
 
-    def _attach_adapter(self, on_new_request: Any, request: Any) -> Any:
-        if request.lora_request is not None:
-            prompt = self._catalog.get_request_lookup_record(request.request_id)
-            prompt.fingerprint_adapter = partial(self._adapters.fingerprint, request.lora_request)
-        return on_new_request(request)
-
     def _on_schedule(self, schedule: Any, *args: Any, **kwargs: Any) -> Any:
         # An idle or paused engine also steps, to finish its stores.
         if self._scheduler.get_num_unfinished_requests():
@@ -173,11 +183,6 @@ class EngineHooks:
         if output.total_num_scheduled_tokens:
             self._tracker.record_computation()
         return output
-
-    def _load_adapters_of_step(self, build_meta: Any, step: Any) -> Any:
-        """`build_meta` names the chunks that this step has yet to compute."""
-        self._adapters.load_for_step(step, self._scheduler.requests)
-        return build_meta(step)
 
     def _settle_identity(self, *, read_revision: bool = False) -> None:
         """Draw the consequences of the calls, resets and resumes since the last request."""
@@ -213,10 +218,7 @@ class EngineHooks:
 
     def _drop_leftovers_of_other_weights(self) -> None:
         """Drop what can outlive a reset: pending stores, the staging pool and encoder outputs."""
-        comparison = self._comparison
-        with allow_repeated_reset(self._connector.connector_scheduler):
-            self._connector.reset_cache()
-        self._comparison = comparison  # this reset is not the trainer's, so it ends no update
+        self._forget_transfers()
         self._scheduler.reset_encoder_cache()
         self._core.model_executor.reset_encoder_cache()
         self._catalog.mark_requests_stale(False)

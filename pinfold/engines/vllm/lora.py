@@ -37,7 +37,7 @@ class LoraAdapters:
 
     def __init__(self, config: Any, call_workers: Callable[..., list[Any]]) -> None:
         self._call_workers = call_workers
-        self._is_enabled = config.lora_config is not None
+        self.is_enabled = config.lora_config is not None
         self._settings = read_identity_fields(
             ENGINE,
             config.lora_config,
@@ -56,7 +56,7 @@ class LoraAdapters:
         self._in_cache: dict[tuple[str, str], Content] = {}
         """The content whose KV vLLM may hold, by name and path."""
         self._fingerprints: dict[Content, str] = {}
-        if self._is_enabled:
+        if self.is_enabled:
             call_workers(watch_reads)
 
     @property
@@ -71,7 +71,7 @@ class LoraAdapters:
 
     def record_worker_call(self) -> None:
         """Note a call that may load or remove adapters, as `add_lora` and weight updates do."""
-        self._is_outdated = self._is_enabled
+        self._is_outdated = self.is_enabled
 
     def refresh(self) -> None:
         """Call before a request arrives, and before a step is scheduled."""

@@ -7,17 +7,15 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.model import log
 
 
-def guard_transfer_params(connector: Any) -> None:
-    """Guard an `OffloadingConnector`, and the scheduler that is constructing it."""
+def guard_transfer_params() -> None:
+    """Guard the scheduler that is constructing the connector."""
     wrap_method(find_starting_scheduler(), "add_request", _on_new_request)
-    wrap_method(connector, "build_connector_meta", partial(_on_step, connector))
 
 
 def _on_new_request(add_request: Any, request: Any) -> Any:
@@ -27,16 +25,16 @@ def _on_new_request(add_request: Any, request: Any) -> Any:
     return add_request(request)
 
 
-def _on_step(connector: Any, build: Any, scheduler_output: Any) -> Any:
-    """Hide the recurrent states that lie beyond a request's `max_offload_tokens`.
+def hide_states_beyond_limits(scheduler: Any, scheduler_output: Any) -> Any:
+    """Return the step without the recurrent states beyond a request's `max_offload_tokens`.
 
     With `--prefix-match-unit`, vLLM offers the state at the end of a prompt. It then asserts that
     this is within the limit, or ignores a limit of 0.
     """
     block_state = scheduler_output.kv_connector_block_state
     if block_state is None or not block_state.boundary_state_offloads:
-        return build(scheduler_output)
-    statuses = connector.connector_scheduler._req_status
+        return scheduler_output
+    statuses = scheduler._req_status
     allowed = {
         request: _select_states_within_limit(states, statuses[request].max_offload_tokens)
         for request, states in block_state.boundary_state_offloads.items()
@@ -44,7 +42,7 @@ def _on_step(connector: Any, build: Any, scheduler_output: Any) -> Any:
     }
     output = copy(scheduler_output)  # the other children of a `MultiConnector` get the original
     output.kv_connector_block_state = replace(block_state, boundary_state_offloads=allowed)
-    return build(output)
+    return output
 
 
 def _select_states_within_limit(
