@@ -19,6 +19,7 @@ from attrs import define, field
 from pinfold.engines.batching import BATCH_BYTES_MAX, BATCH_BYTES_MIN
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.rates import LoadSample
+from pinfold.engines.stalls import Stalls
 from pinfold.engines.transfer.gate import DeviceGate
 from pinfold.engines.transfer.jobs import Job, Shard
 from pinfold.engines.transfer.paged import BlockCopier
@@ -54,39 +55,6 @@ class _SharedClock:
             self._fetches = self._fetches + count
             self._changed_s = now_s
             return self._share_s
-
-
-class _Stalls:
-    """The sources whose loads fail at once, because one of them has just timed out.
-
-    Lookups still find a hung node's chunks, and each queued load would wait for its own timeout.
-    """
-
-    def __init__(self) -> None:
-        self._lock = Lock()
-        self._until_s: dict[str, float] = {}
-        self._all_until_s = -inf
-        self._last_timeout: str | None = None
-        """The source of the last fetch, if that has timed out."""
-
-    def record_timeout(self, source: str, until_s: float) -> None:
-        with self._lock:
-            now_s = monotonic()
-            self._until_s = {name: end_s for name, end_s in self._until_s.items() if end_s > now_s}
-            self._until_s[source] = until_s
-            # The fault may be this host's link, and the sources would then time out one by one.
-            if self._last_timeout not in (None, source):
-                self._all_until_s = until_s
-            self._last_timeout = source
-
-    def record_success(self, source: str) -> None:
-        with self._lock:
-            self._until_s.pop(source, None)
-            self._all_until_s = -inf
-            self._last_timeout = None
-
-    def is_stalled(self, source: str) -> bool:
-        return monotonic() < max(self._all_until_s, self._until_s.get(source, -inf))
 
 
 @define
@@ -143,7 +111,7 @@ class LoadPipeline:
         self._threads = transfers.threads
         self.upload_thread = ThreadPoolExecutor(1, "pinfold-upload")
         self._gate = DeviceGate()
-        self._stalls = _Stalls()
+        self._stalls = Stalls()
         self._numbers = count()
         self._lock = Lock()  # guards the running loads and the samples
         self._running: set[_Load] = set()
