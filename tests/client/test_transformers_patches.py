@@ -199,3 +199,90 @@ def test_hooks_that_transformers_adds_during_a_call_prevent_no_store(cache):
     cached.generate(**make_inputs(PROMPT), min_new_tokens=2, max_new_tokens=2, streamer=streamer)
     assert model.model.layers[0]._forward_hooks
     assert ask(cached, PROMPT).hit == 48
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        ("torch", "compile"),
+        ("torch", "set_printoptions"),
+        ("torch:Tensor", "__repr__"),
+        ("torch:Tensor", "p"),
+        ("torch.nn:Module", "summarize"),
+    ],
+)
+def test_patch_that_no_pass_reaches_still_hits(cache, monkeypatch, owner, name):
+    owner = find(owner)
+    monkeypatch.setattr(owner, name, wrap_function(getattr(owner, name, repr)), raising=False)
+    assert count_hits(wrap(build_model("Llama-3"), cache)) == [0, 48]
+
+
+def test_patched_operator_runs_uncached(cache, monkeypatch):
+    monkeypatch.setattr(torch.Tensor, "__rsub__", wrap_function(torch.Tensor.__rsub__))
+    assert count_hits(wrap(build_model("Llama-3"), cache)) == [0, 0]
+
+
+@pytest.mark.parametrize("place", ["forward", "generate", "class"])
+def test_autocast_as_a_decorator_runs_uncached(cache, caplog, monkeypatch, place):
+    model = build_model("Llama-3")
+    owner, name = (type(model), "forward") if place == "class" else (model, place)
+    decorate = torch.autocast("cpu", torch.bfloat16)
+    monkeypatch.setattr(owner, name, torch.no_grad()(decorate(getattr(owner, name))))
+    assert count_hits(wrap(model, cache)) == [0, 0]
+    assert "autocast is a decorator" in list_engine_warnings(caplog)[0]
+
+
+def test_layer_that_turns_autocast_off_still_hits(cache, monkeypatch):
+    norm = find(f"{LLAMA}:LlamaRMSNorm")
+    monkeypatch.setattr(norm, "forward", torch.autocast("cpu", enabled=False)(norm.forward))
+    assert count_hits(wrap(build_model("Llama-3"), cache)) == [0, 48]
+
+
+class FunctionMode(torch.overrides.TorchFunctionMode):
+    def __torch_function__(self, function, _types, arguments=(), options=None):
+        return function(*arguments, **options or {})
+
+
+class DispatchMode(find("torch.utils._python_dispatch:TorchDispatchMode")):
+    def __torch_dispatch__(self, function, _types, arguments=(), options=None):
+        return function(*arguments, **options or {})
+
+
+@pytest.mark.parametrize(
+    ("mode", "hits"),
+    [(FunctionMode, [0, 0]), (DispatchMode, [0, 0]), (partial(torch.device, "cpu"), [0, 48])],
+    ids=["function", "dispatch", "default device"],
+)
+def test_only_a_foreign_torch_mode_runs_uncached(cache, mode, hits):
+    cached = wrap(build_model("Llama-3"), cache)
+    with mode():
+        assert count_hits(cached) == hits
+
+
+@pytest.mark.parametrize(
+    "dtypes", [(torch.float32, torch.float64), (torch.float64, torch.float32)], ids=str
+)
+def test_entry_of_another_size_is_a_miss(cache, monkeypatch, dtypes):
+    monkeypatch.setattr("pinfold.engines.identity.model.Identity.make_name", lambda *_: ("m", "1"))
+    first, second = [wrap(build_model("Llama-3").to(dtype), cache) for dtype in dtypes]
+    assert count_hits(first) == [0, 48]
+    assert count_hits(second) == [0, 0]
+
+
+def test_lora_on_experts_hits_and_keeps_its_kv_from_the_base_model(cache):
+    import peft
+    import transformers
+
+    def build_experts():
+        sizes = {"hidden_size": 32, "num_hidden_layers": 1, "moe_intermediate_size": 16}
+        heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+        config = transformers.Qwen3MoeConfig(
+            vocab_size=1_000, num_experts=4, num_experts_per_tok=2, **sizes, **heads
+        )
+        torch.manual_seed(0)
+        return transformers.Qwen3MoeForCausalLM(config).eval()
+
+    targets = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj"]
+    config = peft.LoraConfig(init_lora_weights=False, target_modules=[], target_parameters=targets)
+    assert count_hits(wrap(peft.get_peft_model(build_experts(), config).eval(), cache)) == [0, 48]
+    assert count_hits(wrap(build_experts(), cache)) == [0, 48]

@@ -82,6 +82,7 @@ class LiveWeights:
         modules = []
         adapter_switches = []
         peft_modules = set()
+        parametrized = set[str]()
         hooks: set[int] = set()
         next_hook = torch.utils.hooks.RemovableHandle.next_id
         for name, module in self._model.named_modules(remove_duplicate=False):
@@ -90,6 +91,7 @@ class LiveWeights:
             settings = _copy_switches(module)
             if type(module).__module__.startswith("peft."):
                 peft_modules.add(name)
+                parametrized.update(_list_wrapped_parameters(name, module))
                 adapter_switches += [(module, dict(settings))] if settings else []
             for field, value in _list_weights(module):
                 if isinstance(value, torch.Tensor):
@@ -100,6 +102,9 @@ class LiveWeights:
         if not all(map(_can_hash_tensor, tensors.values())):
             raise Unidentified("the weights are offloaded, sharded or quantized")
         stamps = _stamp_tensors(tensors)
+        # PEFT parametrizes these anew in each pass, which torch counts as a write.
+        for name in stamps.keys() & parametrized:
+            stamps[name] = stamps[name]._replace(version=0)
         named = {
             stamps[name]
             for name, tensor in tensors.items()
@@ -122,6 +127,13 @@ class LiveWeights:
             self._remembers = False
         self._hashes = {stamp: hashes[stamp] for stamp in tensors}
         return dict(self._hashes)
+
+
+def _list_wrapped_parameters(name: str, module: Any) -> list[str]:
+    """Return the parameter to which a PEFT module adds LoRA directly, as for experts."""
+    target = vars(module).get("parameter_name")
+    inner = module.named_parameters(name) if target else ()
+    return [path for path, _ in inner if path.endswith(f".base_layer.{target}")]
 
 
 def _is_base_weight(name: str, tensor: Any, peft_modules: set[str]) -> bool:
