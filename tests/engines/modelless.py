@@ -266,6 +266,7 @@ class NoHooks:
     """There are no weights to watch. A mock would keep every step, and slow it down."""
 
     def __init__(self, *_: Any) -> None:
+        self.fence_pending_stores = lambda: None
         self.make_comparison_due = lambda: None
         self.load_adapters = lambda _: None
         self.bind_adapter = lambda _: str

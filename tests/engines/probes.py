@@ -145,3 +145,58 @@ def measure_store_window(_):
 
     worker = get_kv_transfer_group()._worker
     return os.fstat(worker._store_window.descriptor).st_size // worker._downloader.row_bytes
+
+
+def _get_worker(engine):
+    return engine.core.model_executor.driver_worker
+
+
+def scale_norm(engine, factor):
+    _get_worker(engine).get_model().model.layers[0].input_layernorm.weight.data *= factor
+
+
+def scale_rotary_table(engine, factor):
+    _get_worker(engine).get_model().model.layers[0].self_attn.rotary_emb.cos_sin_cache *= factor
+
+
+def scale_by_hook(engine, factor):
+    """A factor below 1 removes the hook."""
+    if factor < 1:
+        engine.hook.remove()
+        return
+    mlp = _get_worker(engine).get_model().model.layers[0].mlp
+    engine.hook = mlp.register_forward_hook(lambda _layer, _inputs, output: output * factor)
+
+
+def scale_adapter(engine, place, factor):
+    import torch
+
+    def write(worker):
+        manager = worker.model_runner.lora_manager._adapter_manager
+        if place == "slot":
+            layer = manager.modules["model.layers.0.self_attn.qkv_proj"]
+            matrices = [each[manager.lora_index_to_id.index(1)] for each in layer.lora_b_stacked]
+        else:
+            matrices = manager.list_adapters()[1].loras["model.layers.0.self_attn.qkv_proj"].lora_b
+        for matrix in matrices:
+            if matrix is not None:
+                matrix.data.mul_(factor)
+
+    with torch.inference_mode():
+        engine.llm.collective_rpc(write)
+
+
+def remove_adapter(engine):
+    engine.llm.llm_engine.remove_lora(1)
+
+
+def ask_with_embeddings(engine, seed):
+    import torch
+
+    from tests.engines.engine_process import describe_output, make_sampling_params
+
+    embeddings = torch.randn(600, 256, generator=torch.Generator().manual_seed(seed)) / 5
+    prompt = {"prompt_embeds": embeddings}
+    [output] = engine.llm.generate([prompt], make_sampling_params(8), use_tqdm=False)
+    engine.settle()
+    return describe_output(output)

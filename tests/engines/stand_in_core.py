@@ -13,7 +13,7 @@ from vllm.config import LoRAConfig
 from vllm.lora.worker_manager import WorkerLoRAManager
 
 from pinfold.engines.identity import Identity, Weights
-from pinfold.engines.vllm import hooks, lora, lora_reads
+from pinfold.engines.vllm import hooks, inspection, lora, lora_reads
 
 ADAPTER_SLOTS = 2
 ADAPTER_FILE = "adapter_model.safetensors"
@@ -34,12 +34,16 @@ class Worker:
 
     def __init__(self):
         self.model = torch.nn.Linear(1, 1, bias=False)
+        self.model.register_buffer("cos_sin_cache", torch.tensor([0.1, 0.2]), persistent=False)
         self.write(0)
-        self.checksums = 0
         self.adapters = {}
         self.read_paths = []
         self.after_read = lambda: None
-        manager = SimpleNamespace(list_adapters=lambda: self.adapters)
+        self.device = "cpu"
+        self.model_config = SimpleNamespace(dtype=torch.bfloat16)
+        manager = SimpleNamespace(
+            list_adapters=lambda: self.adapters, modules={}, lora_index_to_id=[]
+        )
         self.model_runner = SimpleNamespace(lora_manager=SimpleNamespace(_adapter_manager=manager))
 
     def __getattr__(self, _name):
@@ -52,7 +56,6 @@ class Worker:
     reload_weights = write
 
     def get_model(self):
-        self.checksums += 1
         return self.model
 
     def add_lora(self, request):
@@ -84,6 +87,8 @@ class Scheduler:
     def __init__(self, connector):
         self._connector = connector
         self.requests = {}
+        self.resets = 0
+        self.can_reset = True
         self.reset_encoder_cache = Mock()
 
     def get_num_unfinished_requests(self):
@@ -105,17 +110,19 @@ class Scheduler:
         return step
 
     def reset_prefix_cache(self, reset_connector=False):
-        return True
+        self.resets += 1
+        return self.can_reset
 
 
 class Core:
     """`log` has the calls of the adapter's logger."""
 
-    def __init__(self, monkeypatch, *, has_lora=False, is_moe=False, **parallel):
+    def __init__(self, monkeypatch, *, has_lora=False, has_faults=False, is_moe=False, **parallel):
         self.log = Mock()
-        for module in (hooks, lora, lora_reads):
+        for module in (hooks, inspection, lora, lora_reads):
             monkeypatch.setattr(module, "log", self.log)
         monkeypatch.setattr(hooks, "fences", Mock())
+        monkeypatch.setattr(hooks, "miscomputes_mixed_lora_batches", lambda _: has_faults)
         monkeypatch.setattr(WorkerLoRAManager, "_load_adapter", read_adapter)
         self.vllm_config = SimpleNamespace(
             lora_config=LoRAConfig() if has_lora else None,
@@ -130,7 +137,7 @@ class Core:
         self.scheduler = Scheduler(self.connector)
         self.identity = Identity("m", {}, lambda: Weights("m", "initial"), log=self.log)
         self._numbers = count()
-        catalog = Mock(identity=self.identity)
+        catalog = Mock(identity=self.identity, is_bypassed=False)
         starting = {"EngineCore": self, "SchedulerInterface": self.scheduler}
         monkeypatch.setattr(hooks, "_find_starting", lambda _, name: starting[name])
         self.catalog = catalog

@@ -29,6 +29,7 @@ VLLM = [
     "test_request_logs.py",
     "test_vllm.py",
     "test_vllm_busy_device.py",
+    "test_vllm_edits.py",
     "test_vllm_fences.py",
     "test_vllm_guards.py",
     "test_vllm_internals.py",

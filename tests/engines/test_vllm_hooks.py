@@ -1,6 +1,6 @@
 """When the hooks in vLLM's engine core compare the weights, and what they conclude."""
 
-from functools import partial
+from functools import partial, wraps
 from unittest.mock import Mock
 
 import pytest
@@ -32,8 +32,10 @@ def name_next_request(core):
 
 
 def count_comparisons(core):
-    """Count the checksums since the start, for which the worker has provided its model."""
-    return core.workers[0].checksums - 1
+    """Count the checksums since the start."""
+    from pinfold.engines.vllm.hooks import _checksum_worker
+
+    return core.model_executor.calls.count(_checksum_worker) - 1
 
 
 @pytest.mark.parametrize("method", ["execute_model", "get_model_inspection", "sleep"])
@@ -135,3 +137,168 @@ def test_checksum_that_fails_in_one_worker_makes_the_engine_private(start):
     core.scheduler.reset_prefix_cache()
     assert name_next_request(core) == "private"
     assert "the weights cannot be read" in core.list_warnings()[-1]
+
+
+@pytest.fixture
+def budget(monkeypatch):
+    """Its `has_time_left` returns False until the test changes that."""
+    budget = Mock(return_value=False)
+    monkeypatch.setattr("pinfold.engines.vllm.hooks.ComparisonBudget.has_time_left", budget)
+    return budget
+
+
+def run_request(core):
+    """Return the kind of name under which a request is computed."""
+    core.add()
+    core.scheduler.schedule()
+    _, revision = core.identity.name
+    return revision.partition("#")[0].partition("-")[0]
+
+
+@pytest.mark.parametrize(
+    ("weights", "name", "resets"),
+    [([0], "initial", 0), ([1], "private", 0), ([0, 0, 0], "initial", 1), ([1, 0], "initial", 1)],
+    ids=str,
+)
+def test_postponed_comparison_runs_once_it_is_affordable(start, budget, weights, name, resets):
+    """After several calls, vLLM's own cache may hold KV of weights that no checksum has seen."""
+    core = start()
+    for weight in weights:
+        core.call("write", weight)
+        assert [run_request(core), run_request(core)] == ["private"] * 2
+    assert count_comparisons(core) == core.scheduler.resets == 0
+    budget.return_value = True
+    assert [run_request(core), run_request(core)] == [name] * 2
+    assert (count_comparisons(core), core.scheduler.resets) == (1, resets)
+
+
+def test_postponed_comparison_outlasts_a_resume_and_a_failed_reset(start, budget):
+    core = start()
+    core.call("write", 0)
+    run_request(core)
+    core.resume_scheduler()
+    assert run_request(core) == "private"
+    budget.return_value = True
+    core.scheduler.can_reset = False
+    assert run_request(core) == "private"
+    assert count_comparisons(core) == 1
+    core.scheduler.can_reset = True
+    assert run_request(core) == "initial"
+
+
+def test_postponed_comparison_waits_for_the_end_of_a_pause(start, budget):
+    core = start()
+    core.call("write", 0)
+    run_request(core)
+    budget.return_value = True
+    core.is_scheduler_paused = lambda: True
+    assert run_request(core) == "private"
+    assert count_comparisons(core) == 0
+
+
+def test_postponed_comparison_ends_no_update(start, budget):
+    core = start()
+    core.call("write", 0)
+    run_request(core)
+    core.call("start_weight_update")
+    core.call("write", 0)
+    run_request(core)
+    budget.return_value = True
+    assert run_request(core) == "private"
+
+
+def steer(_module, _inputs, *_output):
+    """Stands for a program's hook or `forward`."""
+
+
+def patch_class(model):
+    model.__class__ = type("Linear", (type(model),), {"forward": steer})
+
+
+def list_edits():
+    import torch
+
+    return {
+        "hook": lambda model: model.register_forward_hook(steer),
+        "pre-hook": lambda model: model.register_forward_pre_hook(partial(steer, None)),
+        "forward": lambda model: setattr(model, "forward", wraps(model.forward)(lambda: None)),
+        "decorated": lambda model: setattr(model, "forward", torch.no_grad()(steer)),
+        "object": lambda model: setattr(model, "_forward_method", Mock()),
+        "class": patch_class,
+    }
+
+
+@pytest.mark.parametrize("has_time", [True, False])
+@pytest.mark.parametrize("edit", ["hook", "pre-hook", "forward", "decorated", "object", "class"])
+def test_foreign_code_in_one_worker_makes_the_engine_bypass(start, budget, edit, has_time):
+    budget.return_value = has_time
+    core = start()
+    list_edits()[edit](core.workers[1].model)
+    core.call("apply_model")
+    assert run_request(core) == "private"
+    assert core.catalog.is_bypassed
+    assert any("Linear has a hook" in line for line in core.list_warnings())
+
+
+def test_engine_shares_again_after_a_global_hook_and_its_kv_are_gone(start):
+    import torch
+
+    core = start()
+    with torch.nn.modules.module.register_module_forward_hook(steer):
+        core.scheduler.reset_prefix_cache()
+        run_request(core)
+        assert core.catalog.is_bypassed
+    core.call("apply_model")
+    assert run_request(core) == "private"
+    assert not core.catalog.is_bypassed
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"
+
+
+@pytest.mark.parametrize("kind", ["vLLM's hooks", "torch.compile", "torch.fx"])
+def test_code_of_the_libraries_keeps_sharing(start, kind):
+    import torch
+    from vllm.utils.nvtx_pytorch_hooks import PytHooks
+
+    core = start()
+    model = core.workers[0].model
+    if kind == "vLLM's hooks":
+        PytHooks().register_hooks(model)
+        assert model._forward_hooks
+    elif kind == "torch.compile":
+        model.forward = torch.compile(model.forward, backend="eager")
+    else:
+        code = torch.fx.symbolic_trace(model).graph.python_code("self")
+        namespace = dict(code.globals)
+        exec(code.src, namespace)  # noqa: S102  as vLLM's transformers backend does
+        model.forward = namespace["forward"]
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"
+    assert not core.catalog.is_bypassed
+
+
+@pytest.mark.parametrize(("change", "name"), [("cast", "initial"), ("edit", "private")])
+def test_rotary_table_counts_unless_it_is_only_cast(start, change, name):
+    core = start()
+    model = core.workers[1].model
+    table = model.cos_sin_cache
+    model.cos_sin_cache = table.bfloat16() if change == "cast" else table * 2
+    core.call("apply_model")
+    assert run_request(core) == name
+
+
+@pytest.mark.parametrize(("has_faults", "name"), [(True, "private"), (False, "initial")])
+def test_mixed_batch_on_faulty_kernels_ends_sharing_until_a_reset(start, has_faults, name):
+    from vllm.lora.request import LoRARequest
+
+    core = start(has_lora=True, has_faults=has_faults)
+    lora = LoRARequest("adapter", 1, "/missing")
+    core.add(lora)
+    core.scheduler.schedule()
+    assert run_request(core) == "initial"
+    core.add(lora)
+    assert run_request(core) == name
+    core.resume_scheduler()
+    assert run_request(core) == name
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"

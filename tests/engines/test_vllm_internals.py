@@ -3,11 +3,13 @@
 `test_newest.py` repeats the fast tests on the newest vLLM.
 """
 
+import ast
 import re
 import subprocess
 import sys
 from dataclasses import fields
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -77,6 +79,28 @@ def test_every_worker_method_about_weights_is_classified():
     }
     methods = {name for name in dir(Worker) if re.match(r"(?!_).*(weight|load|param)", name)}
     assert methods - write_nothing == set(UPDATE_CALLS)
+
+
+def list_called_worker_methods(file):
+    for node in ast.walk(ast.parse(file.read_bytes())):
+        if isinstance(node, ast.Call) and "collective_rpc" in ast.unparse(node.func):
+            named = [each.value for each in node.keywords if each.arg == "method"]
+            for method in [*node.args[:1], *named]:
+                if isinstance(method, ast.Constant):
+                    yield method.value
+
+
+def test_every_call_to_the_workers_is_classified():
+    """An unlisted call costs a checksum. Only `apply_model` runs a program's code."""
+    import vllm
+
+    from pinfold.engines.vllm import worker_calls as calls
+
+    sources = Path(vllm.__file__).parent.rglob("*.py")
+    callers = [each for each in sources if b"collective_rpc" in each.read_bytes()]
+    names = {name for file in callers for name in list_called_worker_methods(file)}
+    known = calls.STEP_CALLS + calls.UPDATE_CALLS + calls.RELEASE_CALLS + calls.READ_ONLY_CALLS
+    assert names.difference(known) == {"apply_model"}
 
 
 def test_identity_covers_every_data_type_of_the_kv_cache(model, monkeypatch):

@@ -187,3 +187,16 @@ def test_request_with_an_unknown_input_is_not_shared():
     assert "argument steering" in find_unhashed_input(config, NewRequest("a", [0.5]))
     types = PoolingParams(task="embed", extra_kwargs={"compressed_token_type_ids": 1})
     assert "token types" in find_unhashed_input(config, Request("a", [1], None, types))
+
+
+@pytest.mark.parametrize(("token", "is_hashed"), [(5, True), (0, False)])
+def test_token_zero_beside_embeddings_bypasses_the_cache(token, is_hashed):
+    import torch
+    from vllm import SamplingParams
+    from vllm.v1.request import Request
+
+    from pinfold.engines.vllm.reuse import find_unhashed_input
+
+    mixed = {"prompt_embeds": torch.zeros(2, 4), "prompt_is_token_ids": [True, False]}
+    request = Request("id", [token, 0], SamplingParams(), None, **mixed)
+    assert (not find_unhashed_input(None, request)) == is_hashed

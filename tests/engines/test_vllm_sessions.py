@@ -92,3 +92,21 @@ def test_reset_offers_no_block_that_a_window_has_left(start):
     (chain, window), (own_chain, _) = read_block_tables(engine, request)
     assert chain == own_chain
     assert not any(window)
+
+
+@pytest.mark.parametrize(("is_reset", "stored"), [(False, 2), (True, len(PROMPT))])
+def test_inexact_blocks_of_a_session_are_not_stored_by_a_later_request(start, is_reset, stored):
+    from vllm.v1.request import RequestStatus
+
+    engine = start()
+    engine.scheduler.connector._vllm_config.speculative_config = Mock()
+    session = stream_prompt(engine, 33)
+    engine.scheduler.finish_requests(session.request_id, RequestStatus.FINISHED_ABORTED)
+    engine.finish()
+    if is_reset:
+        assert engine.scheduler.reset_prefix_cache()
+    for prompt in (PROMPT, [1, 2, 5, 6]):
+        engine.add_request(engine.make_request(prompt))
+        engine.finish()
+    assert engine.serve_cold(PROMPT, max_offload_tokens=0) == [stored]
+    assert engine.serve_cold([1, 2, 5, 6], max_offload_tokens=0) == [4]

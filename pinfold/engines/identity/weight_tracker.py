@@ -117,6 +117,12 @@ class WeightTracker:
             return
         self._identity.switch_to_unshared_identity(reason)
 
+    def compare_postponed(self, checksum: Checksum | None) -> None:
+        """Like `compare_checksum`, if these weights have computed all KV since the last name."""
+        if checksum is not None and self._names_by_checksum.get(checksum.value) == self._name:
+            self._has_foreign_kv = False
+        self.compare_checksum(checksum)
+
     def _choose_name(self, checksum: Checksum, stated: Name | None) -> Name:
         """Return the name of these weights, or raise `Unidentified`.
 

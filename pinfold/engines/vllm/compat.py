@@ -1,7 +1,7 @@
 """The differences between the supported vLLM versions. No other module of the adapter has any.
 
 Each difference is detected by a name, not by a version number, so that builds between two releases
-work too.
+work too. Only faulty kernels have no name to go by.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
+from vllm import __version__
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading import scheduler as offloading
+from vllm.platforms import current_platform
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.tiering import base as tiering
@@ -255,3 +257,22 @@ def allow_repeated_reset(scheduler: Any) -> Iterator[None]:
         yield
     finally:
         scheduler._current_batch_jobs_to_flush |= to_flush
+
+
+def _has_faulty_cpu_kernels() -> bool:
+    return bool(current_platform.is_cpu()) and __version__.startswith("0.32.")
+
+
+def miscomputes_mixed_lora_batches(config: Any) -> bool:
+    """Return whether a request without an adapter gets wrong KV beside one with an adapter."""
+    return config.lora_config is not None and _has_faulty_cpu_kernels()
+
+
+def miscomputes_mla(config: Any) -> bool:
+    """Return whether the model's KV depends on how its prefill is split."""
+    if not (config.model_config.use_mla and _has_faulty_cpu_kernels()):
+        return False
+    # vLLM enables its operations for GELU and fp8 by itself.
+    enabled = [each for each in config.compilation_config.custom_ops if each[0] == "+"]
+    chosen = [each for each in enabled if not each.startswith(("+gelu", "+quant_fp8"))]
+    return "all" in config.compilation_config.custom_ops or bool(chosen)

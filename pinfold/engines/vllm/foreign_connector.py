@@ -15,7 +15,7 @@ from pinfold.engines.vllm.compat import (
     drop_stale_window_blocks,
 )
 from pinfold.engines.vllm.hooks import EngineHooks, wrap_method
-from pinfold.engines.vllm.streaming import watch_streaming_input
+from pinfold.engines.vllm.streaming import StreamingGuard
 from pinfold.engines.vllm.transfer_params import guard_transfer_params, hide_states_beyond_limits
 
 if TYPE_CHECKING:
@@ -29,10 +29,11 @@ class ForeignConnector:
     def __init__(self, connector: Any, catalog: Catalog) -> None:
         self._connector = connector
         self._catalog = catalog
-        watch_streaming_input(connector)
         guard_transfer_params()
         forget_transfers = partial(self._forget_transfers, connector.reset_cache)
         self._hooks = EngineHooks(catalog, forget_transfers)
+        self._hooks.fence_pending_stores()
+        self._streaming = StreamingGuard(connector)
         wrap_method(connector, "on_new_request", self._on_new_request)
         wrap_method(connector, "build_connector_meta", self._on_step)
         wrap_method(connector, "reset_cache", self._on_reset)
@@ -45,6 +46,7 @@ class ForeignConnector:
     def _on_step(self, build_meta: Any, scheduler_output: SchedulerOutput) -> Any:
         scheduler = self._connector.connector_scheduler
         self._hooks.load_adapters(scheduler_output)
+        self._streaming.stop_inexact_stores(scheduler_output)
         step = hide_states_beyond_limits(scheduler, scheduler_output)
         drop_replaced_block_tables(scheduler, step)
         return build_meta(step)

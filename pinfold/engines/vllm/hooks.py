@@ -16,15 +16,16 @@ from enum import Enum, auto
 from functools import partial
 from importlib import import_module
 from inspect import ismethod, signature
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from pinfold.engines.identity import hash_json_value
+from pinfold.engines.identity import Identity, hash_json_value
 from pinfold.engines.identity.comparison_budget import ComparisonBudget
 from pinfold.engines.identity.weight_checksum import compute_weight_checksum, find_hidden_weight
 from pinfold.engines.identity.weight_tracker import Checksum, WeightTracker
 from pinfold.engines.vllm import fences
-from pinfold.engines.vllm.catalog import Catalog
+from pinfold.engines.vllm.compat import miscomputes_mixed_lora_batches
 from pinfold.engines.vllm.guards import find_objects_under_construction
+from pinfold.engines.vllm.inspection import Inspector, list_models
 from pinfold.engines.vllm.lora import LoraAdapters
 from pinfold.engines.vllm.model import describe_unsupported_vllm, log, require_vllm_attributes
 from pinfold.engines.vllm.worker_calls import (
@@ -51,6 +52,28 @@ class _Comparison(Enum):
     """Only after a reset or a resume. The identity is private until then."""
 
 
+class _Postponed(Enum):
+    """A comparison that waits for its budget. The identity is private until then."""
+
+    NONE = auto()
+    ONE_VERSION = auto()
+    """The current weights have computed all KV since the last name applied."""
+    SEVERAL_VERSIONS = auto()
+    """A later call may have undone a change, whose KV vLLM's own cache would still hold."""
+
+
+class NamedCache(Protocol):
+    """What the hooks need of the owner of a connector's cache keys."""
+
+    identity: Identity
+    knows_model: bool
+    is_bypassed: bool
+
+    def publish_removal_of_all_chunks(self) -> None: ...
+
+    def mark_requests_stale(self, is_stale: bool) -> None: ...
+
+
 class EngineHooks:
     """Watches the engine that is constructing a connector, and renames `catalog.identity`.
 
@@ -59,7 +82,7 @@ class EngineHooks:
     The engine keeps this object alive, and not the reverse, so deleting it still frees its memory.
     """
 
-    def __init__(self, catalog: Catalog, forget_transfers: Callable[[], object]) -> None:
+    def __init__(self, catalog: NamedCache, forget_transfers: Callable[[], object]) -> None:
         core = _find_starting("vllm.v1.engine.core", "EngineCore")
         scheduler = find_starting_scheduler()
         require_vllm_attributes(
@@ -72,10 +95,11 @@ class EngineHooks:
         )
         require_vllm_attributes(scheduler, "get_num_unfinished_requests", "reset_encoder_cache")
         self._core = weakref.proxy(core)
-        self._scheduler = weakref.proxy(scheduler)
+        self._scheduler: Any = weakref.proxy(scheduler)
         self._forget_transfers = forget_transfers
         self._catalog = catalog
         self._comparison = _Comparison.NOT_DUE
+        self._postponed = _Postponed.NONE
         self._unknown_call = ""
         """The last call since the previous request that may have written to the weights."""
         self._budget = ComparisonBudget()
@@ -83,7 +107,9 @@ class EngineHooks:
         """A reset has emptied vLLM's prefix cache, and no request has run since."""
         self._was_renamed = False
         """The identity has changed since `_drop_leftovers_of_other_weights`."""
-        self._call_workers(_prepare_worker)
+        self._call_workers(_check_worker)
+        self._inspector = Inspector(self._core, self._call_workers)
+        self._fails_on_mixed_batches = miscomputes_mixed_lora_batches(core.vllm_config)
         self._adapters = LoraAdapters(core.vllm_config, self._call_workers)
         self._tracker = WeightTracker(
             catalog.identity, self._compute_checksum(), log, may_name=catalog.knows_model
@@ -94,6 +120,10 @@ class EngineHooks:
         wrap_method(scheduler, "add_request", self._on_new_request)
         wrap_method(scheduler, "schedule", self._on_schedule)
 
+    def fence_pending_stores(self) -> None:
+        """Make the workers wait for an offloading connector's stores before they reuse blocks."""
+        self._call_workers(_fence_worker)
+
     def make_comparison_due(self) -> None:
         """Compare the weights before the next request. Call it when the connector is reset."""
         self._comparison = _Comparison.DUE
@@ -101,20 +131,40 @@ class EngineHooks:
     def bind_adapter(self, request: Request) -> Callable[[], str | None]:
         """Return what identifies a request's LoRA adapter, as `Prompt.fingerprint_adapter`."""
         if request.lora_request is None or not self._adapters.is_enabled:
-            return str
+            return lambda: ""
         return partial(self._adapters.fingerprint, request.lora_request)
 
     def load_adapters(self, step: SchedulerOutput) -> None:
         """Make the workers read a step's adapters. Call it before the step's chunks are named."""
-        if self._adapters.is_enabled:
-            self._adapters.load_for_step(step, self._scheduler.requests)
+        if not self._adapters.is_enabled:
+            return
+        requests = self._scheduler.requests
+        self._adapters.load_for_step(step, requests)
+        if self._fails_on_mixed_batches:
+            kinds = {requests[each].lora_request is None for each in step.num_scheduled_tokens}
+            if len(kinds) > 1:
+                self._distrust_kv()
+
+    def _distrust_kv(self) -> None:
+        """Leaving out this step's stores would not do, because vLLM offers its own hits later."""
+        self._postponed = _Postponed.NONE
+        if self._tracker.has_named_weights:
+            self._await_reset(
+                "on a CPU, vLLM 0.32 computes a batch wrongly in which only some requests have a "
+                "LoRA adapter; serve them on separate engines, and reset the cache"
+            )
 
     def _call_workers(self, function: Callable[..., Any], *args: Any) -> list[Any]:
         return list(self._core.model_executor.collective_rpc(function, args=args))
 
     def _compute_checksum(self) -> Checksum | None:
+        checksum = self._inspector.add_edits(self._checksum_weights())
+        self._bypass_if_hooked()
+        return checksum
+
+    def _checksum_weights(self) -> Checksum | None:
         """Return None if the weights cannot be read."""
-        if "weights" in self._core.model_executor.sleeping_tags:
+        if not self._inspector.is_awake:
             return None
         checksums = self._call_workers(_checksum_worker)
         if None in checksums:
@@ -122,6 +172,13 @@ class EngineHooks:
         gaps = [_describe_experts_gap(self._core.vllm_config), *[each.gap for each in checksums]]
         value = hash_json_value([each.value for each in checksums])
         return Checksum(value, gap=next(filter(None, gaps), ""))
+
+    def _bypass_if_hooked(self) -> None:
+        """A private name would not do: a hook can read a variable that changes without a call."""
+        layer = self._inspector.hooked_layer
+        if layer and not self._catalog.is_bypassed:
+            log.warning("pinfold: not caching while %s has a hook or a replaced forward", layer)
+        self._catalog.is_bypassed = bool(layer)
 
     @contextmanager
     def _handle_renaming(self) -> Iterator[None]:
@@ -142,6 +199,8 @@ class EngineHooks:
         elif method not in READ_ONLY_CALLS and method not in RELEASE_CALLS:
             self._unknown_call = name_call(method)
             self._tracker.record_call()
+            with self._adapters.detect_writes(lambda: self._inspector.is_awake):
+                return call(method, *args, **kwargs)
         # An update can borrow the memory of the KV cache.
         if method in UPDATE_CALLS or method in RELEASE_CALLS:
             call(fences.finish_pending_stores)
@@ -149,6 +208,7 @@ class EngineHooks:
 
     def _await_reset(self, reason: str) -> None:
         self._comparison = _Comparison.AWAITS_RESET
+        self._postponed = _Postponed.NONE
         with self._handle_renaming():
             self._tracker.record_update(reason)
 
@@ -161,7 +221,9 @@ class EngineHooks:
         if not reset(*args, **kwargs):
             return False  # running requests keep their KV, and vLLM will offer it for storing
         self._is_cache_empty = True
-        resets_connector = signature(reset).bind(*args, **kwargs).arguments.get("reset_connector")
+        # `reset` may be a wrapper, which does not name its arguments.
+        own_reset = signature(self._scheduler.__class__.reset_prefix_cache)
+        resets_connector = own_reset.bind(None, *args, **kwargs).arguments.get("reset_connector")
         # A new name is that of the weights of this moment, and they could change unseen afterwards.
         if resets_connector and self._catalog.identity.has_new_revision():
             self._settle_identity(read_revision=True)
@@ -171,8 +233,23 @@ class EngineHooks:
         self._adapters.refresh()
         # A request's hand-off and lookup start now. During a pause, the update may be yet to come.
         if not self._core.is_scheduler_paused():
+            if not self._scheduler.get_num_unfinished_requests():
+                self._leave_idleness()
             self._settle_identity()
         return add_request(*args, **kwargs)
+
+    def _leave_idleness(self) -> None:
+        """A program can have trained the model meanwhile, and a reset now disturbs no request."""
+        if self._comparison is not _Comparison.DUE and self._inspector.has_program_made_changes():
+            self._unknown_call = self._unknown_call or "of a trainer in this process"
+            self._tracker.record_call()
+        if self._postponed is _Postponed.SEVERAL_VERSIONS and self._budget.has_time_left():
+            comparison = self._comparison
+            if self._scheduler.reset_prefix_cache():
+                with self._budget.measure():
+                    self._settle_identity()
+            else:
+                self._comparison = comparison
 
     def _on_schedule(self, schedule: Any, *args: Any, **kwargs: Any) -> Any:
         # An idle or paused engine also steps, to finish its stores.
@@ -190,6 +267,8 @@ class EngineHooks:
             self._compare_checksum(read_revision=read_revision)
         elif self._unknown_call:
             self._compare_after_unknown_call()
+        elif self._postponed is _Postponed.ONE_VERSION and self._budget.has_time_left():
+            self._compare_postponed()
         self._unknown_call = ""
         if self._is_cache_empty and (self._was_renamed or self._adapters.has_kv):
             self._drop_leftovers_of_other_weights()
@@ -204,17 +283,37 @@ class EngineHooks:
                 self._tracker.record_reset(checksum, read_revision=read_revision)
             else:
                 self._tracker.compare_checksum(checksum)
+        if self._is_cache_empty or self._tracker.has_named_weights:
+            self._postponed = _Postponed.NONE
+        elif self._postponed is _Postponed.ONE_VERSION:
+            self._postponed = _Postponed.SEVERAL_VERSIONS
+
+    def _compare_postponed(self) -> None:
+        if self._core.is_scheduler_paused():
+            return  # the weights may be asleep
+        self._postponed = _Postponed.NONE
+        with self._budget.measure(), self._handle_renaming():
+            self._tracker.compare_postponed(self._compute_checksum())
 
     def _compare_after_unknown_call(self) -> None:
-        if self._comparison is _Comparison.NOT_DUE and self._budget.has_time_left():
+        may_compare = self._comparison is _Comparison.NOT_DUE
+        if may_compare and self._budget.has_time_left():
             with self._budget.measure():
                 self._compare_checksum()
             return
+        self._inspector.look_for_hooks()
+        self._bypass_if_hooked()
+        if may_compare and self._tracker.has_named_weights:
+            self._postponed = _Postponed.ONE_VERSION
+        elif self._postponed is _Postponed.ONE_VERSION:
+            self._postponed = _Postponed.SEVERAL_VERSIONS
         # Even a private name must change, because the engine loads its own chunks too.
-        self._await_reset(
-            f"the call {self._unknown_call} may change the weights, and a checksum after each such "
-            "call would take over a tenth of the time; call it less often, and reset the cache"
-        )
+        with self._handle_renaming():
+            self._tracker.record_update(
+                f"the call {self._unknown_call} may change the weights, and a checksum after each "
+                "such call would take over a tenth of the time, so it is postponed; call it less "
+                "often"
+            )
 
     def _drop_leftovers_of_other_weights(self) -> None:
         """Drop what can outlive a reset: pending stores, the staging pool and encoder outputs."""
@@ -254,9 +353,12 @@ def wrap_method(owner: Any, name: str, hook: Callable[..., Any]) -> None:
     setattr(owner, name, lambda *args, **kwargs: hook(get_method(), *args, **kwargs))
 
 
-def _prepare_worker(worker: Any) -> None:
+def _check_worker(worker: Any) -> None:
     """Runs in each worker. A call that vLLM has renamed would pass the hooks unnoticed."""
     require_vllm_attributes(worker, *UPDATE_CALLS, *RELEASE_CALLS, "get_model", "get_draft_model")
+
+
+def _fence_worker(worker: Any) -> None:
     fences.patch_runners_to_wait_for_stores()
     fences.check_runner_waits_for_stores(worker.model_runner)
 
@@ -264,9 +366,7 @@ def _prepare_worker(worker: Any) -> None:
 def _checksum_worker(worker: Any) -> Checksum | None:
     """Runs in each worker. An exception would leave the other workers' responses unread."""
     try:
-        models = [
-            each for each in (worker.get_model(), worker.get_draft_model()) if each is not None
-        ]
+        models = list_models(worker)
         hidden = find_hidden_weight(models)
         gap = hidden and f"a kernel hides the weights of {hidden}"
         return Checksum(compute_weight_checksum(models), gap)

@@ -11,14 +11,22 @@ path that have had two contents bypass pinfold until vLLM's cache is reset.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from importlib import import_module
 from typing import Any, Final
 
 from pinfold.engines.identity import hash_json_value
 from pinfold.engines.versions import read_identity_fields
-from pinfold.engines.vllm.lora_reads import Content, identify_files, load_and_report, watch_reads
+from pinfold.engines.vllm.lora_reads import (
+    Content,
+    checksum_adapters,
+    disown_adapters,
+    identify_files,
+    load_and_report,
+    watch_reads,
+)
 from pinfold.engines.vllm.model import ENGINE, log
 from pinfold.engines.vllm.settings import read_changed_lora_settings
 from pinfold.engines.vllm.tested import TESTED
@@ -72,6 +80,26 @@ class LoraAdapters:
     def record_worker_call(self) -> None:
         """Note a call that may load or remove adapters, as `add_lora` and weight updates do."""
         self._is_outdated = self.is_enabled
+
+    @contextmanager
+    def detect_writes(self, is_awake: Callable[[], bool]) -> Iterator[None]:
+        """Enclose a call that may write to adapters, which their files then no longer name."""
+        if not self.is_enabled:
+            yield
+            return
+        before = self._call_workers(checksum_adapters, is_awake())
+        try:
+            yield
+        finally:
+            after = self._call_workers(checksum_adapters, is_awake())
+            written = {
+                number
+                for earlier, later in zip(before, after, strict=True)
+                for number in earlier.keys() & later.keys()
+                if later[number].is_written_since(earlier[number])
+            }
+            if written:
+                self._call_workers(disown_adapters, written)
 
     def refresh(self) -> None:
         """Call before a request arrives, and before a step is scheduled."""

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from functools import wraps
 from typing import Any, Final, NamedTuple
 
+import torch
 from vllm.lora.request import LoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
 
 from pinfold.engines.identity import Unidentified, Weights, identify_model_weights
+from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
 from pinfold.engines.vllm.model import log, require_vllm_attributes
 
 CONTENT: Final = "pinfold_content"
@@ -33,6 +35,23 @@ class Content(NamedTuple):
         return cls(None, problem=problem)
 
 
+class Checksums(NamedTuple):
+    """Checksums of the tensors of a loaded adapter."""
+
+    content: Content
+    on_host: list[str]
+    in_slot: list[str] | None
+    """None if the adapter has no slot on the device, or the weights are asleep."""
+
+    def is_written_since(self, earlier: Checksums) -> bool:
+        if self.content != earlier.content:
+            return False  # vLLM has read other files, which name the adapter now
+        both_in_slots = self.in_slot is not None and earlier.in_slot is not None
+        return self.on_host != earlier.on_host or (
+            both_in_slots and self.in_slot != earlier.in_slot
+        )
+
+
 def identify_files(lora: Any) -> Content:
     """Identify the files that vLLM would read now. Like vLLM, this downloads a hub adapter."""
     try:
@@ -50,6 +69,8 @@ def watch_reads(worker: Any) -> None:
     require_vllm_attributes(
         worker, "add_lora", "model_runner.lora_manager._adapter_manager.list_adapters"
     )
+    manager = worker.model_runner.lora_manager._adapter_manager
+    require_vllm_attributes(manager, "lora_index_to_id", "modules")
     require_vllm_attributes(WorkerLoRAManager, "_load_adapter")
     if not hasattr(WorkerLoRAManager._load_adapter, "identifies_content"):
         WorkerLoRAManager._load_adapter = _wrap_to_identify(WorkerLoRAManager._load_adapter)
@@ -85,6 +106,47 @@ def _detach_from_files(adapter: Any) -> None:
             tensor = getattr(layer, name)
             if tensor is not None and not tensor.is_pinned():
                 setattr(layer, name, tensor.clone())
+
+
+def checksum_adapters(worker: Any, is_awake: bool) -> dict[int, Checksums]:
+    """Runs in each worker. Return the checksums of the adapters that have a name, by ID."""
+    manager = worker.model_runner.lora_manager._adapter_manager
+    stacks = [
+        tensor
+        for layer in manager.modules.values()
+        for name, value in vars(layer).items()
+        if name.endswith("_stacked")
+        for tensor in _list_tensors(value)
+        if len(tensor) == len(manager.lora_index_to_id)  # experts also have views of single slots
+    ]
+    slots = {number: slot for slot, number in enumerate(manager.lora_index_to_id) if is_awake}
+    checksums = {}
+    for number, adapter in manager.list_adapters().items():
+        content = getattr(adapter, CONTENT, None)
+        if content is None or content.weights is None:
+            continue
+        matrices = [(each.lora_a, each.lora_b) for each in adapter.loras.values()]
+        on_host = compute_tensor_checksums(list(_list_tensors(matrices)))
+        in_slot = None
+        if number in slots:
+            in_slot = compute_tensor_checksums([each[slots[number]] for each in stacks])
+        checksums[number] = Checksums(content, on_host, in_slot)
+    return checksums
+
+
+def _list_tensors(value: Any) -> Iterator[Any]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _list_tensors(each)
+
+
+def disown_adapters(worker: Any, numbers: Collection[int]) -> None:
+    """Runs in each worker. These adapters have no name until vLLM reads their files again."""
+    adapters = worker.model_runner.lora_manager._adapter_manager.list_adapters()
+    for number in adapters.keys() & numbers:
+        setattr(adapters[number], CONTENT, Content.unknown("a call has written to its tensors"))
 
 
 def load_and_report(worker: Any, loras: Sequence[Any]) -> dict[int, Content]:

@@ -80,6 +80,17 @@ def describe_kv_layout_for_identity(spec: Any, chunk_bytes: int) -> dict[str, An
     }
 
 
+def isolate_faulty_kernels(config: Any) -> dict[str, str]:
+    """Return an identity part that no other engine has, if this one computes wrong KV."""
+    if not compat.miscomputes_mla(config):
+        return {}
+    log.warning(
+        "pinfold: not sharing KV with other engines: on a CPU, vLLM 0.32's custom operations "
+        """compute MLA wrongly; pass --compilation-config '{"custom_ops": ["none"]}'"""
+    )
+    return {"private": uuid4().hex}
+
+
 def build_tier_identity(
     path: str, layout: dict[str, Any], *, model: str, revision: str, revision_file: str
 ) -> Identity:

@@ -10,6 +10,7 @@ import inspect
 import re
 from functools import cache
 from importlib import import_module
+from itertools import compress
 from typing import Any, Final
 
 from vllm import envs
@@ -145,6 +146,8 @@ def find_unhashed_input(config: Any, request: Any) -> str:
         return COUNTED_MEDIA
     if not all(CONTENT_HASH.fullmatch(each.mm_hash or "") for each in request.mm_features):
         return "multimodal inputs that the client names by a UUID; omit the UUIDs"
+    if request.prompt_is_token_ids is not None and _has_token_zero(request):
+        return "both embeddings and token 0, which vLLM hashes like an embedding of zeros"
     if request.pooling_params is not None and request.pooling_params.extra_kwargs:
         return "pooling inputs such as token types, which vLLM does not hash"
     request_class: Any = type(request)
@@ -152,6 +155,11 @@ def find_unhashed_input(config: Any, request: Any) -> str:
         if getattr(request, name, ...) is not default:
             return f"the argument {name}, which is new in this vLLM version"
     return ""
+
+
+def _has_token_zero(request: Any) -> bool:
+    """vLLM hashes each embedding's position as token 0, and leaves out the mask."""
+    return 0 in compress(request.prompt_token_ids, request.prompt_is_token_ids)
 
 
 @cache

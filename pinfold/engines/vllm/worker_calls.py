@@ -26,34 +26,58 @@ RELEASE_CALLS: Final = ("sleep", "discard")
 """Those that give up the memory of its KV cache."""
 READ_ONLY_CALLS: Final = (
     "add_lora",
+    "adjust_rank",
     "checkpoint_prepare",
     "checkpoint_restore",
+    "compile_or_warm_up_model",
     "compute_weight_checksums",
+    "determine_available_memory",
+    "disable_extensible_kv_cache",
+    "elastic_ep_execute",
     "execute_dummy_batch",
+    "extend_kv_cache",
+    "extensible_kv_cache_unsupported_reason",
     "flush_aux_output",
     "get_encoder_timing_stats",
+    "get_kv_cache_layer_configs",
+    "get_kv_cache_spec",
     "get_kv_connector_handshake_metadata",
     "get_model_inspection",
+    "get_supported_kv_cache_layouts",
     "get_supported_tasks",
+    "handle_ft_command",
     "has_incomplete_weight_update",
+    "init_device",
     "init_weight_transfer_engine",
+    "init_worker",
+    "initialize_from_config",
     "list_loras",
     "notify_kv_cache_ready",
     "pin_lora",
+    "probe_forward",
     "profile",
+    "reinitialize_distributed",
     "release_late_interaction_query_cache",
     "remove_lora",
     "reset_encoder_cache",
     "reset_mm_cache",
     "save_sharded_state",
+    "save_tensorized_model",
+    "set_kv_cache_layout",
     "set_kv_cache_reclaimable",
+    "set_mamba_block_size",
     "shutdown",
     "shutdown_weight_transfer_engine",
     "supports_draft_weight_updates",
     "synchronize_device",
+    "update_environment_variables",
+    "update_max_model_len",
     "wake_up",
 )
-"""The others that vLLM itself calls, and that write nothing new to the base model."""
+"""The others that vLLM itself calls, and that write nothing new to the base model.
+
+Those for faults and elastic scaling only move experts between ranks.
+"""
 
 
 def is_own_call(method: Any) -> bool:
