@@ -73,7 +73,7 @@ def test_lmcache_servers_share_chunks_only_with_equal_dtype(cluster: LocalCluste
     from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
     from lmcache.v1.distributed.storage_manager import l1_owners_of
 
-    keys = [ObjectKey(ObjectKey.IntHash2Bytes(number), "model", 0) for number in range(8)]
+    keys = [ObjectKey(ObjectKey.IntHash2Bytes(number), "model+pinfold", 0) for number in range(8)]
     layout = MemoryLayoutDesc([torch.Size([2, 4, 256, 64])], [torch.bfloat16])
     with open_storage_manager(cluster.endpoint) as first:
         reserved = first.reserve_write(keys[:6], layout)

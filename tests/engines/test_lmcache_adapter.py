@@ -38,7 +38,7 @@ if find_spec("lmcache"):
         TensorMemoryObj,
     )
 
-    KEYS = [ObjectKey(bytes([number]) * 32, "m", 0) for number in range(4)]
+    KEYS = [ObjectKey(bytes([number]) * 32, "m+pinfold", 0) for number in range(4)]
 
 
 def make_layout(shape=(2, 4, 256), dtype="bfloat16"):
@@ -187,11 +187,17 @@ def test_lmcache_servers_with_different_configs_share_no_chunks(server, change):
     assert lookup_and_lock(other, KEYS[:1]) == [True]
 
 
-def test_lmcache_server_warns_about_what_it_cannot_see(server, adapter, caplog, monkeypatch):
+def test_chunks_of_another_connector_are_private(server, adapter, caplog, monkeypatch):
     monkeypatch.setattr(adapter.log, "handlers", [caplog.handler])
-    server(revision="v1")
+    unchecked = [ObjectKey(bytes(32), "m", 0)]
+    first = server(revision="v1")
+    store_chunks(first, KEYS[:1], make_random_lmcache_memory_objects(1))
+    assert lookup_and_lock(first, unchecked) == [False]
+    store_chunks(first, unchecked, make_random_lmcache_memory_objects(1))
+    assert lookup_and_lock(first, unchecked) == [True]
     [warning] = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert "cannot see weight updates, LoRA adapters, prompt embeddings" in warning
+    assert "to share, start vLLM with the kv_connector PinfoldLMCacheConnector" in warning
+    assert lookup_and_lock(server(revision="v1"), unchecked) == [False]
 
 
 def test_server_without_a_revision_is_private(server, adapter, caplog, monkeypatch):
@@ -338,7 +344,7 @@ def test_lmcache_logs_its_data_path(server, adapter, caplog, monkeypatch):
 def make_prompt_keys(chunks, ranks):
     """Return a new prompt's keys rank after rank, as LMCache passes them to a load."""
     hashes = [os.urandom(32) for _ in range(chunks)]
-    return [ObjectKey(chunk, "m", rank) for rank in range(ranks) for chunk in hashes]
+    return [ObjectKey(chunk, "m+pinfold", rank) for rank in range(ranks) for chunk in hashes]
 
 
 @pytest.mark.parametrize("layout", ["", "serialized"])

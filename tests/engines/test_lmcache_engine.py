@@ -23,6 +23,7 @@ from tests.engines.helpers import (
     require_engine,
 )
 from tests.engines.patches import register_kernels_early
+from tests.engines.probes import ask_with_embeddings
 from tests.engines.sharing import BATCH, CACHED_TOKENS, check_engines_share_cache, run_process
 from tests.support.waiting import wait_until
 
@@ -164,3 +165,18 @@ def test_load_completes_while_writes_are_blocked(empty_tenant_options, monkeypat
             assert adapter.pop_completed_store_tasks() == {}
         finally:
             resume.set()
+
+
+@SLOW
+def test_only_equal_embeddings_hit(cluster, model):
+    with LMCacheServer().run(cluster.endpoint) as server:
+        assert server.count_chunks("stored") == 0  # waits until the server is up
+        config = json.loads(read_vllm_command_from_docs(model, server.port)[-1])
+        options = {"kv_transfer_config": config, "enable_prompt_embeds": True}
+        with start_engine(model, "", patches=[register_kernels_early], **options) as llm:
+            first = llm.run(ask_with_embeddings, 1)
+            wait_until(lambda: server.count_chunks("stored") == 2, "the prompt is stored")
+            assert llm.reset("plain")
+            assert llm.run(ask_with_embeddings, 2)["cached"] == 0
+            again = llm.run(ask_with_embeddings, 1)
+            assert (again["cached"], again["tokens"]) == (2 * CHUNK_TOKENS, first["tokens"])

@@ -70,7 +70,7 @@ def test_renamed_state_of_a_clear_is_refused(monkeypatch, unreachable_endpoint, 
 
 
 def test_lmcache_hashes_the_inputs_that_the_docs_list():
-    """`docs/engines/others.md` warns about the inputs that LMCache leaves out."""
+    """`PinfoldLMCacheConnector` adds the inputs that LMCache leaves out."""
     import torch
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPRequestTracker
     from vllm import SamplingParams

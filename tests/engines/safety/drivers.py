@@ -107,8 +107,6 @@ class Vllm(Driver):
 class LMCache(Vllm):
     """vLLM with an LMCache server of its own, so that the pair shares only through pinfold."""
 
-    unseen = ("weight updates", "LoRA adapters")
-
     def __init__(self, engine, lora, server, startup_log):
         super().__init__(engine, lora)
         self._server = server
