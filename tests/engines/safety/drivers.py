@@ -145,6 +145,11 @@ class LMCache(Vllm):
         wait_until(lambda: self._server.count_chunks("stored") >= stored, "the prompt is stored")
         return answer
 
+    def reload_lora(self):
+        """Until a reset, the adapter would bypass LMCache, and `ask` would wait for its store."""
+        super().reload_lora()
+        assert self.engine.reset("plain")
+
 
 class SGLang(Driver):
     make_image_model = staticmethod(make_gemma3)
