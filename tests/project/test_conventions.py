@@ -81,7 +81,7 @@ LIGHT_LIBRARIES = {"attr", "attrs"}
 MULTI_MODULE_LIBRARIES = {
     "lmcache": "pinfold/engines/lmcache/",
     "sglang": "pinfold/engines/sglang/",
-    "vllm": "pinfold/engines/vllm/",
+    "vllm": ("pinfold/engines/vllm/", "pinfold/engines/lmcache/connector.py"),
     "click": "pinfold/cli/",
     "transformers": (
         "pinfold/engines/transformers/",
