@@ -4,8 +4,11 @@ On the workers' path, each worker transfers its own KV (`manager.py`, `worker.py
 need vLLM's staging pool make the scheduler transfer it instead, as a secondary tier (`tier.py`).
 """
 
+# ruff: noqa: B027  the empty methods are steps that only one path has
+
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -30,7 +33,7 @@ DEFERRED: Final = (None, False)
 """Makes vLLM pass over a waiting request, and ask again in a later step."""
 
 
-class TransferPath:
+class TransferPath(ABC):
     """The steps that both paths share. `scheduler` is vLLM's `OffloadingConnectorScheduler`."""
 
     def __init__(self, scheduler: Any, catalog: Catalog, config: VllmConfig) -> None:
@@ -40,13 +43,13 @@ class TransferPath:
         )
         self._scheduler = scheduler
 
+    @abstractmethod
     def match(self, request: Request, computed: int, lookup: RequestLookup, ask: Matcher) -> Match:
         """Return what to load behind the `computed` tokens."""
-        raise NotImplementedError
 
+    @abstractmethod
     def finish_step(self, step: SchedulerOutput, meta: Any) -> None:
         """End a step, and add to its metadata what the workers need."""
-        raise NotImplementedError
 
     def match_up_to(self, request: Request, computed: int, tokens_max: int) -> Match:
         """Replace an earlier hit. With a limit of 0 tokens, vLLM looks nothing up."""
@@ -83,9 +86,9 @@ class TransferPath:
             return False
         return True
 
+    @abstractmethod
     def _try_renew(self, request: Request, computed: int, lookup: RequestLookup) -> bool:
         """Start a renewal if it is the request's turn. Return whether it has ended in this step."""
-        raise NotImplementedError
 
 
 class PoolPath(TransferPath):
