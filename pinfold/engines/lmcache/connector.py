@@ -28,7 +28,7 @@ from pinfold.engines.vllm.model import isolate_faulty_kernels, log
 from pinfold.engines.vllm.reuse import check_model_reuses_prefixes, find_unhashed_input
 
 if TYPE_CHECKING:
-    from vllm.config import VllmConfig
+    from vllm.config.vllm import VllmConfig
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.request import Request

@@ -20,7 +20,7 @@ from pinfold.engines.vllm.renewals import Renewals
 from pinfold.engines.vllm.request_lookup import RequestLookup
 
 if TYPE_CHECKING:
-    from vllm.config import VllmConfig
+    from vllm.config.vllm import VllmConfig
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.outputs import KVConnectorOutput
     from vllm.v1.request import Request
