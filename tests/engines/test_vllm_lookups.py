@@ -213,7 +213,10 @@ def test_only_the_window_of_the_hit_is_pinned_and_renewed(
     lookups.clear()
     name = engine.add(DOCUMENT[:30])
     wait_for_lookup(engine, name)
-    assert {line.group for line in list_groups() if not line.pins} == old_window
+    wait_until(
+        lambda: {line.group for line in list_groups() if not line.pins} == old_window,
+        "all but the old window is pinned",
+    )
     assert engine.finish(name) == [20]
     assert [len(lookup.groups) for lookup in lookups if lookup.chain] == [30]
     assert lookups[0].needs_window
