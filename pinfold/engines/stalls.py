@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from math import inf
 from threading import Lock
 
-from pinfold.system.clock import monotonic
-
 
 class Stalls:
     """The sources whose loads fail at once, because one of them has just timed out.
@@ -22,10 +20,11 @@ class Stalls:
         self._last_timeout: str | None = None
         """The source of the last fetch, if that has timed out."""
 
-    def record_timeout(self, source: str, until_s: float, *, aliases: Iterable[str] = ()) -> None:
+    def record_timeout(
+        self, source: str, now_s: float, until_s: float, *, aliases: Iterable[str] = ()
+    ) -> None:
         """Stall a source, and the other names under which its chunks may be requested next."""
         with self._lock:
-            now_s = monotonic()
             self._until_s = {name: end_s for name, end_s in self._until_s.items() if end_s > now_s}
             self._until_s |= dict.fromkeys([source, *aliases], until_s)
             # The fault may be this host's link, and the sources would then time out one by one.
@@ -39,5 +38,5 @@ class Stalls:
             self._all_until_s = -inf
             self._last_timeout = None
 
-    def is_stalled(self, source: str) -> bool:
-        return monotonic() < max(self._all_until_s, self._until_s.get(source, -inf))
+    def is_stalled(self, source: str, now_s: float) -> bool:
+        return now_s < max(self._all_until_s, self._until_s.get(source, -inf))

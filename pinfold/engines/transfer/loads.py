@@ -276,7 +276,7 @@ class LoadPipeline:
 
     def _fetch_into_window(self, load: _Load, part: _Part, batch: list[Shard]) -> None:
         def is_cancelled() -> bool:
-            is_stalled = not load.is_probe and self._stalls.is_stalled(part.source)
+            is_stalled = not load.is_probe and self._stalls.is_stalled(part.source, monotonic())
             return is_stalled or load.has_failed or load.job.is_dropped
 
         rows = self._window.take(len(batch), is_cancelled)
@@ -309,7 +309,8 @@ class LoadPipeline:
         if is_fetched:
             self._stalls.record_success(part.source)
         elif has_timed_out and not load.is_probe:
-            self._stalls.record_timeout(part.source, deadline_s + LOAD_TIMEOUT_MS / 1_000)
+            until_s = deadline_s + LOAD_TIMEOUT_MS / 1_000
+            self._stalls.record_timeout(part.source, monotonic(), until_s)
         return is_fetched
 
     def _record_time(
