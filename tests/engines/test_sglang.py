@@ -388,7 +388,7 @@ def test_name_is_not_used_again_after_another_update(storage_factory, tmp_path, 
     for revision in ("v1", "v2", "v1"):
         update_and_clear(server, file, revision)
         assert server.batch_exists(KEYS) == 0
-    assert "give each update a new name" in caplog.messages[-1]
+    assert "give each version a new name" in caplog.messages[-1]
 
 
 @pytest.mark.parametrize(

@@ -117,4 +117,33 @@ def test_clear_without_a_new_name_says_how_to_share_again(storage_factory, file,
     send_request(UPDATE)
     storage.clear()
     assert read_revision(storage) == "private"
-    assert f"version is unknown; write it to {file} before each reset" in caplog.text
+    assert f"version is unknown; write it to {file} before each clear" in caplog.text
+
+
+def test_only_a_hash_that_is_not_the_contents_changes():
+    """A processor can have hashed its items, and padded the prompt with those hashes."""
+    import torch
+    from sglang.srt.managers import mm_utils, schedule_batch
+    from sglang.version import __version__
+
+    from pinfold.engines.sglang.media import add_content_to_media_hashes
+
+    if not __version__.startswith("0."):
+        pytest.skip("SGLang 1.0 ignores a client's hashes")
+
+    def receive(feature, given):
+        item = schedule_batch.MultimodalDataItem(
+            modality=schedule_batch.Modality.IMAGE, feature=feature, offsets=[(1, 2)]
+        )
+        item.set_hash(given)
+        padded = [7, *item.padding_sequence(2)]
+        inputs = schedule_batch.MultimodalProcessorOutput(mm_items=[item], padded_input_ids=padded)
+        add_content_to_media_hashes(SimpleNamespace(mm_inputs=inputs))
+        assert inputs.padded_input_ids == [7, *item.padding_sequence(2)]
+        return item.hash
+
+    red, blue = torch.eye(2)
+    assert receive(red, mm_utils.hash_feature(red)) == mm_utils.hash_feature(red)
+    assert receive(red, 1) == receive(red.clone(), 1)
+    assert len({receive(red, 1), receive([blue], 1), receive(red, 2), 1, 2}) == 5
+    assert receive(object(), 1) == 1, "the feature is in a GPU's pool"

@@ -35,6 +35,7 @@ class WeightTracker:
     A name and a checksum belong to each other for the engine's lifetime. `checksum` is that of the
     weights which `identity` names now. None stands for an unknown checksum, and equals no other.
     With `may_name`, a checksum is itself a name, unless the identity has a revision file.
+    `reset` is the engine's term for the call that reads that file.
     """
 
     def __init__(
@@ -44,10 +45,12 @@ class WeightTracker:
         log: Logger = LOG,
         *,
         may_name: bool = True,
+        reset: str = "reset with reset_connector=True",
     ) -> None:
         self._identity = identity
         self._log = log
         self._may_name = may_name
+        self._reset = reset
         self._name = identity.name
         """The last name that applied."""
         self._names_by_checksum: dict[str, Name] = {}
@@ -171,7 +174,7 @@ class WeightTracker:
     def _describe_remedy(self) -> str:
         if not self._may_name:
             return "use PinfoldConnector"
-        return self._identity.describe_naming("reset with reset_connector=True")
+        return self._identity.describe_naming(self._reset)
 
     def _apply_name(self, name: Name) -> None:
         self._name = name

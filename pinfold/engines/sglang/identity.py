@@ -15,7 +15,8 @@ from pinfold.engines.identity import (
     hash_json_value,
     identify_model_weights,
 )
-from pinfold.engines.identity.model import PRIVATE_PREFIX, Name
+from pinfold.engines.identity.model import PRIVATE_PREFIX
+from pinfold.engines.identity.weight_tracker import Checksum, WeightTracker
 from pinfold.engines.versions import read_identity_fields, require_attributes
 from pinfold.system.clock import seconds_since_host_boot, wall_time_ns
 
@@ -36,6 +37,7 @@ MODEL_SETTINGS: Final = (
 """Model arguments that are part of the identity even at their defaults."""
 CHANGED_MODEL_SETTINGS: Final = ("quantize_and_serve", "training_free_loop")
 """Arguments that join those if they are set, as in release 0.6, so that the digest stays."""
+NO_CHECKSUM: Final = Checksum("none", gap="no scheduler has attached the backend")
 
 
 class ServerIdentity(Identity):
@@ -47,65 +49,66 @@ class ServerIdentity(Identity):
 
     def __init__(self, server_id: str, *args: Any, **options: Any) -> None:
         self._server_id = server_id
-        self._generation = 0
-        """The number of resets and updates."""
-        self._private_name: Name | None = None
+        self._updates = 0
+        self._clears = 0
+        self._private_reason = ""
+        """Why the current name is private, if it is. Each flush would otherwise log it again."""
         self._has_kv = True
         """Whether SGLang's caches may hold any KV. A backend can be attached at any time."""
+        self._has_older_kv = False
+        """Whether they may hold KV of other weights than those of `_checksum`."""
         self.has_stale_kv = False
-        """Whether they may hold KV of earlier weights, or KV that was computed from it."""
-        self._is_updated = False
-        """Whether the weights may differ from those of `_last_name`."""
+        """Whether they may hold KV of other weights than the current ones."""
+        self._has_update_failed = False
         super().__init__(*args, **options)
-        self._last_name = self.name
-        """The server's name at its start, or the last one that it took from the revision file."""
-        self._used_names = {self.name}
+        self.start_tracking(NO_CHECKSUM)
 
-    def reset(self) -> None:
-        """Take the revision file's name if it applies to the weights, or else a private one."""
-        self._generation += 1
-        try:
-            self._last_name = self._choose_name()
-        except Unidentified as error:
-            self.switch_to_unshared_identity(str(error))
-        else:
-            self._is_updated = False
-            self._used_names.add(self._last_name)
-            self.set_name(self._last_name)
+    def start_tracking(self, checksum: Checksum | None) -> None:
+        """Let the current name stand for the weights with this checksum, or for none."""
+        self._checksum = checksum
+        known = checksum and self._add_updates(checksum)
+        self._tracker = WeightTracker(self, known, log, reset="clear of the storage backend")
 
-    def _choose_name(self) -> Name:
-        """SGLang's weights have no checksum, so each update needs a name of its own."""
-        stated = self.take_new_revision()
-        if stated is None:
-            remedy = self.describe_naming("reset")
-            raise Unidentified(f"the cache was reset and the weights' version is unknown; {remedy}")
-        if self._is_updated and stated in self._used_names:
-            raise Unidentified(
-                "revision_file repeats a name from before the last update; give each update a new "
-                "name"
-            )
-        if not self._is_updated and stated != self._last_name:
-            raise Unidentified(
-                "revision_file has a new name, but this server has had no update since its last "
-                "one; update its weights first"
-            )
-        return stated
+    def _add_updates(self, checksum: Checksum) -> Checksum:
+        """A partial checksum may miss an update, so each update then counts as new weights."""
+        if checksum.gap:
+            return checksum._replace(value=f"{checksum.value}-{self._updates}")
+        return checksum
 
     def record_update(self, reason: str) -> None:
         """Take a new private name, because the weights are about to change."""
+        self._has_update_failed = False
+        self._leave_name(reason)
+        if self._checksum is not None and self._checksum.gap:
+            self._has_older_kv = self._has_kv
+
+    def _leave_name(self, reason: str) -> None:
         self.has_stale_kv = self._has_kv  # first, so that a thread that sees the new name sees this
-        self._generation += 1
-        self._is_updated = True
-        remedy = self.describe_naming("clear of the storage backend")
-        self.switch_to_unshared_identity(
-            f"{reason}; to share again, name their version: {remedy}",
-            quiet=self.name == self._private_name,
-        )
+        self._updates += 1
+        self._tracker.record_update(reason)
 
     def record_failed_update(self) -> None:
-        """Note that the weights are neither those of a past name, nor those of the next one."""
-        self._is_updated = False
-        self._last_name = self.name
+        """Note that the weights are not those that the revision file will name."""
+        self._has_update_failed = True
+
+    def record_checksum(self, checksum: Checksum | None, *, is_clear: bool = False) -> None:
+        """Take the name of the weights with this checksum, or else a private one.
+
+        A clear of the backend also reads the revision file. The name follows the weights even if
+        SGLang's own KV does not, because `has_stale_kv` keeps that KV out of the cluster.
+        """
+        if checksum is None or checksum != self._checksum:
+            self._leave_name("the weights have changed")
+            self._has_older_kv = self._has_kv
+        self._checksum = checksum
+        self.has_stale_kv = self._has_older_kv
+        if is_clear:
+            self._clears += 1
+            self._tracker.record_call()  # a partial checksum may have missed a direct write
+            if self._has_update_failed:
+                self.take_new_revision()  # discards it
+        known = checksum and self._add_updates(checksum)
+        self._tracker.record_reset(known, read_revision=is_clear)
 
     def record_new_kv(self) -> None:
         """Note that SGLang is about to compute or load KV."""
@@ -114,14 +117,18 @@ class ServerIdentity(Identity):
     def record_flush(self) -> None:
         """Note that SGLang's caches are empty, and that no transfer is in flight."""
         self._has_kv = False
+        self._has_older_kv = False
         self.has_stale_kv = False
 
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
+        suffix = hash_json_value([self._server_id, self._updates, self._clears])
+        name = self.make_name(Weights(self._model, PRIVATE_PREFIX + suffix))
+        if reason == self._private_reason and name == self.name:
+            return
+        self._private_reason = reason
         if not quiet:
             log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        name = f"{PRIVATE_PREFIX}{hash_json_value([self._server_id, self._generation])}"
-        self._set_name_from_weights(Weights(self._model, name), quiet=quiet)
-        self._private_name = self.name
+        self.set_name(name, quiet=quiet)
 
 
 def build_server_identity(

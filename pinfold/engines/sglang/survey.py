@@ -60,12 +60,16 @@ def describe_device_formats() -> dict[str, str]:
     }
 
 
+def find_scheduler() -> Any:
+    """Return the scheduler that is attaching the backend, or None."""
+    return next((frame.f_locals["self"] for frame in list_calling_frames(Scheduler)), None)
+
+
 def _find_model_runner() -> Any:
-    """Return that of the scheduler that is attaching the backend, or None without a scheduler."""
-    for frame in list_calling_frames(Scheduler):
-        scheduler = frame.f_locals["self"]
-        require_attributes("SGLang", scheduler, "tp_worker.model_runner")
-        runner = scheduler.tp_worker.model_runner
-        require_attributes("SGLang", runner, "gpu_id", "kv_cache_dtype", "model", "model_config")
-        return runner
-    return None
+    scheduler = find_scheduler()
+    if scheduler is None:
+        return None
+    require_attributes("SGLang", scheduler, "tp_worker.model_runner")
+    runner = scheduler.tp_worker.model_runner
+    require_attributes("SGLang", runner, "gpu_id", "kv_cache_dtype", "model", "model_config")
+    return runner

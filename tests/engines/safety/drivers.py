@@ -12,7 +12,7 @@ from pinfold import connect
 from tests.engines import test_sglang_engine
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import IMAGES, make_image_model
-from tests.engines.patches import register_kernels_early
+from tests.engines.patches import let_trainer_write_to_sglang, register_kernels_early
 from tests.engines.safety.image_model import IMAGE_TOKENS, make_gemma3, make_gemma3_weights
 from tests.engines.test_lmcache_engine import (
     CHUNK_TOKENS,
@@ -162,7 +162,7 @@ class SGLang(Driver):
 
     @classmethod
     @contextmanager
-    def start_pair(cls, model, endpoint, folder, lora, *more_flags):
+    def start_pair(cls, model, endpoint, folder, lora, *more_flags, has_file=True):
         flags = [*test_sglang_engine.CPU_FLAGS, *more_flags]
         if lora:
             flags += [f"--lora-paths=adapter={lora}", "--lora-backend=torch_native"]
@@ -171,19 +171,23 @@ class SGLang(Driver):
             flags.append("--enable-multimodal")
         files = folder / "one.revision", folder / "other.revision"
         extras = [{"endpoint": endpoint, "model": "policy", "revision_file": str(f)} for f in files]
-        with test_sglang_engine.start_engines(model, endpoint, folder, flags, extras) as engines:
+        if not has_file:
+            extras = [{"endpoint": endpoint}] * 2
+        patches = dict.fromkeys(range(2), let_trainer_write_to_sglang)
+        started = test_sglang_engine.start_engines(model, endpoint, folder, flags, extras, patches)
+        with started as engines:
             pair = [cls(each, lora, extra) for each, extra in zip(engines, extras, strict=True)]
             for server in pair:
                 server.pair = pair
             yield pair
 
-    def ask(self, prompt, salt=None, with_lora=False, image=None):
+    def ask(self, prompt, salt=None, with_lora=False, image=None, **more):
         request = {"input_ids": prompt}
         if image:
             words = " ".join(f"w{token}" for token in prompt)
             request = {"prompt": f"<start_of_image> {words}", "image_data": make_image(image)}
         lora = "adapter" if with_lora else None
-        answer = self.engine.ask(**request, cache_salt=salt, lora_path=lora)
+        answer = self.engine.ask(**request, **more, cache_salt=salt, lora_path=lora)
         self.flush()
         return answer
 
@@ -200,7 +204,7 @@ class SGLang(Driver):
         assert self.engine.call("update_weights_from_disk", str(model))
 
     def restore_weights(self, model):
-        """A server uses a name for only one update, so its peer is updated with it."""
+        """With a partial checksum, a name serves only one update, so the peer is updated too."""
         revision = f"initial-{next(REVISIONS)}"
         for server in self.pair:
             server.flush()

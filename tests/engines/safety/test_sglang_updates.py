@@ -2,7 +2,6 @@
 
 import json
 from contextlib import contextmanager
-from importlib import metadata
 
 import pytest
 
@@ -40,9 +39,34 @@ def update_from_trainer(engine, model):
         assert engine.broadcast_tensors(model)
 
 
-def open_session_for_direct_writes(engine, _):
+def open_empty_session(engine, _):
     with update_session(engine):
         pass
+
+
+def write_directly(engine, factor=4, rank=0):
+    assert engine.call("get_weights_by_name", f"{rank}*{factor}")
+
+
+def write_in_a_session(engine, _):
+    with update_session(engine):
+        write_directly(engine)
+
+
+def write_and_announce(engine, _):
+    write_directly(engine)
+    announce_version(engine, _)
+
+
+def write_and_flush(engine, _):
+    write_directly(engine)
+    assert engine.post("flush_cache")
+
+
+def write_in_a_pause(engine, _):
+    assert engine.post("pause_generation", "PauseGenerationReqInput", mode="in_place")
+    write_directly(engine)
+    assert engine.post("continue_generation", "ContinueGenerationReqInput")
 
 
 def announce_version(engine, _):
@@ -55,6 +79,8 @@ def fail_to_update_from_ipc(engine, _):
 
 
 def release_and_resume_memory(engine, _):
+    """Without a GPU, the weights keep their bytes."""
+    assert engine.post("flush_cache", timeout_s=120)  # SGLang exits unless its stores have ended
     assert engine.call("release_memory_occupation")
     assert engine.call("resume_memory_occupation")
 
@@ -69,10 +95,10 @@ def randomize_weights(engine, _):
         update_from_disk,
         update_from_tensors,
         update_from_trainer,
-        open_session_for_direct_writes,
-        announce_version,
-        fail_to_update_from_ipc,
-        release_and_resume_memory,
+        write_in_a_session,
+        write_and_announce,
+        write_and_flush,
+        write_in_a_pause,
         randomize_weights,
     ],
 )
@@ -88,11 +114,47 @@ def test_update_makes_the_identity_private(engines, trained, update):
     assert other.check(prompt) == 0
 
 
-def test_second_update_ends_the_private_identity(engines, initial, trained):
+@pytest.mark.parametrize(
+    "call",
+    [open_empty_session, announce_version, fail_to_update_from_ipc, release_and_resume_memory],
+)
+def test_update_that_changes_nothing_keeps_sharing(engines, trained, call):
+    one, other = engines
+    one.engine.ask(input_ids=next(PROMPTS))  # leaves KV that an update would make stale
+    call(one.engine, trained)
+    assert count_shared_tokens(one, other) == (ALL, ALL)
+
+
+def test_server_is_private_while_a_session_is_open(engines):
+    """A trainer can write at any moment of it."""
+    one, other = engines
+    with update_session(one.engine):
+        one.flush()
+        assert count_shared_tokens(one, other) == (0, 0)
+
+
+def test_equal_updates_share_without_a_revision_file(endpoint, initial, trained, tmp_path):
+    lora = make_lora(tmp_path / "lora", 1)
+    with SGLang.start_pair(initial, endpoint, tmp_path, lora, has_file=False) as (one, other):
+        one.update_weights(trained)
+        assert count_shared_tokens(one, other) == (0, 0)
+        update_from_tensors(other.engine, trained)
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        assert one.engine.post("clear_hicache_storage")
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        write_and_flush(one.engine, None)
+        assert count_shared_tokens(one, other) == (0, 0)
+        write_and_flush(other.engine, None)
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        one.engine.call("collective_rpc", "flush_cache")
+        assert count_shared_tokens(one, other) == (0, 0), "an unknown call may have added a hook"
+
+
+def test_second_update_ends_the_private_identity(engines, trained):
     one, _ = engines
     prompt = next(PROMPTS)
-    for model in (trained, initial):
-        one.update_weights(model)
+    for update in (update_from_disk, write_and_flush):
+        update(one.engine, trained)
         assert one.check(prompt) == 0
 
 
@@ -179,6 +241,13 @@ def test_update_reaches_every_rank(endpoint, initial, trained, tmp_path, monkeyp
         one.ask(prompt)
         # The second run would load the pages of a rank that had kept the name.
         assert [other.check(prompt), other.check(prompt)] == [0, ALL]
+        one.update_weights(initial)
+        assert count_shared_tokens(one, other) == (ALL, ALL)
+        write_directly(one.engine, rank=1)
+        one.flush()
+        prompt = next(PROMPTS)
+        one.ask(prompt)
+        assert [other.check(prompt), other.check(prompt)] == [0, ALL]
 
 
 @SLOW
@@ -187,11 +256,23 @@ def test_image_embeddings_do_not_outlive_an_update(endpoint, tmp_path):
     trained = SGLang.make_image_model(tmp_path / "trained", 8)
     prompt = next(PROMPTS)
     with SGLang.start_pair(initial, endpoint, tmp_path, None) as (one, other):
-        trusts_hashes = metadata.version("sglang") == "0.5.23"
-        assert ("cannot see the images" in one.startup_log) == trusts_hashes
+        assert "cannot see" not in one.startup_log
         one.ask(prompt, image="red")
         for server in (one, other):
             server.update_weights(trained)
             server.name_weights("trained")
         one.ask(prompt, image="red")
         assert other.check(prompt, image="red") >= ALL
+
+
+@SLOW
+def test_clients_hash_names_only_its_own_image(endpoint, tmp_path):
+    model = SGLang.make_image_model(tmp_path / "model")
+    prompt = next(PROMPTS)
+    with SGLang.start_pair(model, endpoint, tmp_path, None) as (one, other):
+        blue = other.compute(prompt, image="blue")
+        assert not are_equal(one.ask(prompt, image="red", mm_hashes=["ab"]), blue)
+        answer = other.ask(prompt, image="blue", mm_hashes=["ab"])
+        assert answer["cached"] == 0
+        assert are_equal(answer, blue)
+        assert other.check(prompt, image="red", mm_hashes=["ab"]) >= ALL
