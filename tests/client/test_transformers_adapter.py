@@ -195,7 +195,7 @@ def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
     cache.evict_cache(lost)
     cache.await_gone(lost)
     monkeypatch.setattr(
-        cache, "locate_chain", lambda ids: [evolve(stale, group=each) for each in ids]
+        cache, "locate_chain", lambda ids, **_: [evolve(stale, group=each) for each in ids]
     )
     assert [
         count_hit_tokens(cached, PROMPT[:, :70]),

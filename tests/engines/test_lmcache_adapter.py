@@ -424,7 +424,7 @@ def test_misses_and_unlocked_hits_leave_no_record(server):
     store_chunks(instance, KEYS, make_random_lmcache_memory_objects(4))
     assert lookup_and_lock(instance, KEYS) == [True] * 4
     instance.submit_unlock(KEYS)
-    assert instance._chunks._pinned_bytes == {}
+    assert instance._chunks._pins._pinned_bytes == {}
     assert instance._remaining_locks == instance._lookups_by_chunk == {}
 
 
@@ -435,7 +435,7 @@ def test_lookup_chains_each_ranks_chunks_unless_it_has_several_groups(server, fi
     lookup_and_lock(instance, keys)
     layout = make_layout()
     ids = [group_id(instance._make_key(key, layout.shapes, layout.dtypes)) for key in keys]
-    parents = [instance._chunks._parents.get(each) for each in ids[2:]]
+    parents = [instance._chunks._links.get_parent(each) for each in ids[2:]]
     assert parents == (ids[:2] if is_chain else [None, None])
 
 

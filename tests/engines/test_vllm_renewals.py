@@ -298,7 +298,7 @@ def test_hung_renewals_do_not_delay_an_urgent_arrival(start):
 def test_aborted_requests_leave_no_renewal_and_no_pin(start, may_answer):
     clocked = start()
     chunks = clocked.catalog._chunks
-    chunks._keep_bytes = 1 << 20
+    chunks._pins._keep_bytes = 1 << 20
     documents = [[10 + number] * 2 for number in range(10)]
     clocked.other.serve_cold(*documents)
     names = clocked.add(*documents)
@@ -312,7 +312,7 @@ def test_aborted_requests_leave_no_renewal_and_no_pin(start, may_answer):
     clocked.engine.finish()
     clocked.catalog._renewer.shutdown()
     assert not clocked.catalog._answers.running
-    assert not chunks._pinned_bytes
+    assert not chunks._pins._pinned_bytes
     assert not clocked.catalog.places._waiting
 
 
