@@ -123,7 +123,7 @@ def follow_weights(backend: object, identity: ServerIdentity) -> Callable[[], No
         identity.start_tracking(None)  # so that these weights can still get a name
         identity.record_update(reason)
     else:
-        identity.start_tracking(checksum)
+        identity.start_tracking(checksum, is_late=may_have_missed_updates())
     return partial(hooks.record_checksum, cleared=identity)
 
 

@@ -57,14 +57,20 @@ class ServerIdentity(Identity):
         """Whether SGLang's caches may hold any KV. A backend can be attached at any time."""
         self._has_older_kv = False
         """Whether they may hold KV of other weights than those of `_checksum`."""
+        self._has_unknown_kv = False
+        """Whether they may hold KV from before an update that no backend has seen."""
         self.has_stale_kv = False
         """Whether they may hold KV of other weights than the current ones."""
         self._has_update_failed = False
         super().__init__(*args, **options)
         self.start_tracking(NO_CHECKSUM)
 
-    def start_tracking(self, checksum: Checksum | None) -> None:
-        """Let the current name stand for the weights with this checksum, or for none."""
+    def start_tracking(self, checksum: Checksum | None, *, is_late: bool = False) -> None:
+        """Let the current name stand for the weights with this checksum, or for none.
+
+        With `is_late`, the server has run before the backend was attached.
+        """
+        self._has_unknown_kv = is_late
         self._checksum = checksum
         known = checksum and self._add_updates(checksum)
         self._tracker = WeightTracker(self, known, log, reset="clear of the storage backend")
@@ -100,6 +106,8 @@ class ServerIdentity(Identity):
         if checksum is None or checksum != self._checksum:
             self._leave_name("the weights have changed")
             self._has_older_kv = self._has_kv
+        if is_clear or self._updates:  # only then can the name change
+            self._has_older_kv |= self._has_unknown_kv
         self._checksum = checksum
         self.has_stale_kv = self._has_older_kv
         if is_clear:
@@ -118,6 +126,7 @@ class ServerIdentity(Identity):
         """Note that SGLang's caches are empty, and that no transfer is in flight."""
         self._has_kv = False
         self._has_older_kv = False
+        self._has_unknown_kv = False
         self.has_stale_kv = False
 
     def switch_to_unshared_identity(self, reason: str, *, quiet: bool = False) -> None:
