@@ -54,6 +54,7 @@ def _read_modes(core):
         "async_scheduling": overlaps_steps and isinstance(core.scheduler, AsyncScheduler),
         "dtype": str(config.model_config.dtype).removeprefix("torch."),
         "cpu_offload_gb": config.offload_config.uva.cpu_offload_gb,
+        "offload_group_size": config.offload_config.prefetch.offload_group_size,
         "enable_lora": config.lora_config is not None,
         "max_cpu_loras": config.lora_config and config.lora_config.max_cpu_loras,
         "enable_prefix_caching": core.scheduler.kv_cache_manager.enable_caching,

@@ -63,6 +63,7 @@ VLLM_MODELS = [
     ARGUMENT_SEED.format(6),  # KV hints, which only these releases read
     "test_vllm_nixl.py",
     "test_vllm_resolved.py",
+    "test_vllm_serve.py::test_readiness_probes_cost_no_hit_and_no_checksum",
     "test_vllm_serve.py::test_two_servers_of_the_readme_share_a_prompt_and_agree",
     "test_vllm_staging_pool.py::test_batch_loads_every_hit_beside_its_own_stores",
     "test_vllm_transfer_params.py::test_limits_hold_with_the_partial_tail_of_a_recurrent_model",

@@ -7,6 +7,7 @@ import pytest
 
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import SLOW, make_lora, make_model, require_engine
+from tests.engines.patches import run_prefetch_offloader_on_cpu
 from tests.engines.probes import (
     remove_adapter,
     scale_adapter,
@@ -19,6 +20,11 @@ from tests.engines.variations import MODELS
 pytestmark = require_engine("vllm")
 ALL = 512
 PROMPTS = map(make_prompt, count())
+PREFETCH = {
+    "offload_group_size": 1,
+    "offload_params": {"input_layernorm"},  # the CPU's kernels take the matrices over
+    "patches": [run_prefetch_offloader_on_cpu],
+}
 
 
 @pytest.fixture(scope="module")
@@ -69,8 +75,8 @@ def test_adapter_is_shared_until_a_call_writes_to_it(engines, tmp_path, place):
 @SLOW
 @pytest.mark.parametrize(
     "options",
-    [{"model_impl": "transformers"}, {"cpu_offload_gb": 1}],
-    ids=["transformers backend", "offloader"],
+    [{"model_impl": "transformers"}, {"cpu_offload_gb": 1}, PREFETCH],
+    ids=["transformers backend", "offloader", "prefetch offloader"],
 )
 def test_vllms_own_changes_to_a_model_keep_sharing(model, empty_tenant_options, options):
     extra = dict(empty_tenant_options)
@@ -79,6 +85,7 @@ def test_vllms_own_changes_to_a_model_keep_sharing(model, empty_tenant_options, 
         llm.ask(prompt)
         assert llm.reset("plain")
         assert llm.check(prompt) == ALL
+        assert llm.read_log().count("pinfold: identity: ") == 1
         assert "pinfold: not " not in llm.read_log()
 
 

@@ -5,8 +5,11 @@ import re
 import shlex
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 from urllib.request import urlopen
+
+import pytest
 
 from pinfold import connect
 from pinfold.processes.probe import find_free_port
@@ -62,6 +65,29 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
             process.kill()
             assert cached_tokens(request_completion(url, MODEL, make_prompt(20, 260), 1)) == 0
     assert list_staging_pools() <= before
+
+
+@SLOW
+def test_readiness_probes_cost_no_hit_and_no_checksum(cluster, model, tmp_path, monkeypatch):
+    if metadata.version("vllm").startswith("0.32."):
+        pytest.skip("vLLM 0.32 has no /health_generate")
+    checksums = tmp_path / "checksums"
+    monkeypatch.setenv("PINFOLD_TEST_CHECKSUMS", str(checksums))
+    flags = "--skip-tokenizer-init", "--max-model-len=1024"
+    extension = "--worker-extension-cls=tests.engines.counted_checksums.Extension"
+    with (
+        run_vllm_servers(model, cluster.endpoint, *flags, extension) as [(writer, _), (probed, _)],
+        connect(cluster.endpoint) as cache,
+    ):
+        assert len(checksums.read_text()) == 2, "each server takes one at its start"
+        for seed in range(1, 6):
+            prompt = make_prompt(seed, 516)
+            request_completion(writer, model, prompt, 1)
+            wait_until(lambda n=2 * seed: sum(list_run_lengths(cache)) == n, "it is stored")
+            with urlopen(f"{probed}/health_generate?timeout_s=300", timeout=300) as response:
+                assert response.status == 200
+            assert cached_tokens(request_completion(probed, model, prompt, 1)) == 512
+    assert len(checksums.read_text()) == 2
 
 
 def read_readme_commands():
