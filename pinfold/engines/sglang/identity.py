@@ -63,7 +63,7 @@ class ServerIdentity(Identity):
         """Whether they may hold KV of other weights than the current ones."""
         self._has_update_failed = False
         super().__init__(*args, **options)
-        self.start_tracking(NO_CHECKSUM)
+        self.start_tracking(None)
 
     def start_tracking(self, checksum: Checksum | None, *, is_late: bool = False) -> None:
         """Let the current name stand for the weights with this checksum, or for none.

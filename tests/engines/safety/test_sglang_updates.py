@@ -1,7 +1,7 @@
 """The identity follows the weights through each of SGLang's ways to change them."""
 
 import json
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -146,7 +146,8 @@ def test_equal_updates_share_without_a_revision_file(endpoint, initial, trained,
         assert count_shared_tokens(one, other) == (0, 0)
         write_and_flush(other.engine, None)
         assert count_shared_tokens(one, other) == (ALL, ALL)
-        one.engine.call("collective_rpc", "flush_cache")
+        with suppress(AssertionError):  # SGLang 1.0 refuses it, after the hooks have seen it
+            one.engine.call("collective_rpc", "flush_cache")
         assert count_shared_tokens(one, other) == (0, 0), "an unknown call may have added a hook"
 
 
