@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pinfold.client import Connection, chains
 from pinfold.client.cells.hit_counts import Correction
 from pinfold.client.chains import LOOKUP_MAX, Routes
-from pinfold.client.internals import run_requests
+from pinfold.client.internals import run_request, run_requests
 from pinfold.core.answers import Route
 from pinfold.core.ids import GroupId
 from pinfold.engines.outage import KnownChunks
@@ -87,6 +87,10 @@ class Locator:
             lookups += chains.make_lookup_requests(
                 part, request, chain, needs_window=needs_window, correction=correction
             )
+        if len(lookups) == 1 and needs_window:
+            routes = run_request(self._cache, lookups[0], timeout_ms)
+            self.answered_keys += key_count
+            return routes
         # Long lists take turns, or the client would resend those that wait at the directory.
         batches = [lookups] if key_count <= LOOKUP_MAX else [[each] for each in lookups]
         for batch in batches:
