@@ -88,12 +88,13 @@ def pretend_data_parallel_experts(engine):
     """Only for the hooks: vLLM's CPU build has no data-parallel experts."""
     config = SimpleNamespace(
         model_config=SimpleNamespace(is_moe=True),
+        offload_config=SimpleNamespace(prefetch=SimpleNamespace(offload_group_size=0)),
         parallel_config=SimpleNamespace(data_parallel_size=2, enable_eplb=False),
     )
     from pinfold.engines.vllm import hooks
 
-    describe = hooks._describe_experts_gap
-    with patch.object(hooks, "_describe_experts_gap", lambda _: describe(config)):
+    describe = hooks._describe_config_gap
+    with patch.object(hooks, "_describe_config_gap", lambda _: describe(config)):
         yield
 
 
@@ -181,6 +182,19 @@ def scale_adapter(engine, place, factor):
         for matrix in matrices:
             if matrix is not None:
                 matrix.data.mul_(factor)
+
+    with torch.inference_mode():
+        engine.llm.collective_rpc(write)
+
+
+def scale_offloaded_weight(engine, factor):
+    """The parameter is only a buffer, into which the prefetching offloader copies this weight."""
+    import torch
+    from vllm.model_executor.offloader import get_offloader
+
+    def write(_):
+        [offloaded] = get_offloader().module_offloaders[1]._param_offloaders.values()
+        offloaded._cpu_storage.mul_(factor)
 
     with torch.inference_mode():
         engine.llm.collective_rpc(write)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import torch
-from vllm.config import LoRAConfig
+from vllm.config import LoRAConfig, OffloadConfig
 from vllm.lora.worker_manager import WorkerLoRAManager
 
 from pinfold.engines.identity import Identity, Weights
@@ -127,6 +127,7 @@ class Core:
         self.vllm_config = SimpleNamespace(
             lora_config=LoRAConfig() if has_lora else None,
             model_config=SimpleNamespace(is_moe=is_moe),
+            offload_config=OffloadConfig(),
             parallel_config=SimpleNamespace(
                 **{"data_parallel_size": 1, "enable_eplb": False} | parallel
             ),

@@ -13,6 +13,7 @@ from tests.engines.probes import (
     scale_adapter,
     scale_by_hook,
     scale_norm,
+    scale_offloaded_weight,
     scale_rotary_table,
 )
 from tests.engines.variations import MODELS
@@ -87,6 +88,17 @@ def test_vllms_own_changes_to_a_model_keep_sharing(model, empty_tenant_options, 
         assert llm.check(prompt) == ALL
         assert llm.read_log().count("pinfold: identity: ") == 1
         assert "pinfold: not " not in llm.read_log()
+
+
+@SLOW
+def test_write_to_an_offloaded_weight_ends_sharing(model, empty_tenant_options):
+    extra = dict(empty_tenant_options)
+    with start_engine(model, extra.pop("endpoint"), extra, **PREFETCH) as llm:
+        prompt = next(PROMPTS)
+        llm.ask(prompt)
+        llm.run(scale_offloaded_weight, 4)
+        assert llm.reset("plain")
+        assert llm.check(prompt) == 0
 
 
 @SLOW

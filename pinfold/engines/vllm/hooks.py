@@ -91,6 +91,7 @@ class EngineHooks:
             "model_executor.sleeping_tags",
             "model_executor.reset_encoder_cache",
             "vllm_config.model_config.is_moe",
+            "vllm_config.offload_config.prefetch.offload_group_size",
             "vllm_config.parallel_config.enable_eplb",
         )
         require_vllm_attributes(scheduler, "get_num_unfinished_requests", "reset_encoder_cache")
@@ -169,7 +170,7 @@ class EngineHooks:
         checksums = self._call_workers(_checksum_worker)
         if None in checksums:
             return None
-        gaps = [_describe_experts_gap(self._core.vllm_config), *[each.gap for each in checksums]]
+        gaps = [_describe_config_gap(self._core.vllm_config), *[each.gap for each in checksums]]
         value = hash_json_value([each.value for each in checksums])
         return Checksum(value, gap=next(filter(None, gaps), ""))
 
@@ -325,8 +326,11 @@ class EngineHooks:
         self._was_renamed = False
 
 
-def _describe_experts_gap(config: Any) -> str:
+def _describe_config_gap(config: Any) -> str:
+    """Return why the parameters of such an engine do not hold all of its weights, or ""."""
     parallel = config.parallel_config
+    if config.offload_config.prefetch.offload_group_size:
+        return "the prefetching offloader keeps some weights outside the model"
     if config.model_config.is_moe and parallel.data_parallel_size > 1:
         return "other data-parallel ranks have some of the experts"
     return "expert load balancing moves the weights" if parallel.enable_eplb else ""
