@@ -12,12 +12,15 @@ compiled only once, in the self-test, and never while a request waits.
 # pyright: reportInvalidTypeForm=false
 # Triton reads the annotations, so this module must not postpone them.
 
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 import triton
 import triton.language as tl
 
 from pinfold.backends.device.buffer import Batch
+
+Launch: TypeAlias = Any
+"""A kernel with its grid. It takes plain values and options, which its signature does not show."""
 
 TILE_KIB: Final = 8
 """What one program sums or copies at a time."""
@@ -37,8 +40,10 @@ def compute_checksums(batch: Batch) -> None:
     """Queue the kernels that fill `batch.checksums`."""
     kibs = triton.cdiv(batch.block_bytes, 1_024)
     blocks = batch.data, batch.stride_bytes, batch.block_bytes, batch.constants, batch.sums
-    _sum_each_kib[triton.cdiv(kibs, TILE_KIB), batch.blocks](*blocks, TILE_KIB)
-    _walk_sums[(batch.blocks,)](*blocks, batch.checksums, WALK_STEPS, num_warps=1)
+    sum_each_kib: Launch = _sum_each_kib[triton.cdiv(kibs, TILE_KIB), batch.blocks]
+    walk_sums: Launch = _walk_sums[(batch.blocks,)]
+    sum_each_kib(*blocks, TILE_KIB)
+    walk_sums(*blocks, batch.checksums, WALK_STEPS, num_warps=1)
 
 
 def scatter_verified_blocks(batch: Batch) -> None:
@@ -55,7 +60,8 @@ def _launch_copy(batch: Batch, *, is_gather: bool) -> None:
     segments = batch.blocks * batch.segments
     tiles = triton.cdiv(batch.block_bytes // batch.segments, TILE_KIB * 1_024)
     programs = max(1, min(tiles, COPY_PROGRAMS // segments))
-    _copy_segments[segments, programs](
+    copy_segments: Launch = _copy_segments[segments, programs]
+    copy_segments(
         batch.data,
         batch.stride_bytes,
         batch.segments,
@@ -87,7 +93,7 @@ def _scramble(state: tl.tensor, key: tl.tensor) -> tl.tensor:
 def _load_unaligned_words(addresses: tl.tensor) -> tl.tensor:
     positions = tl.arange(0, 8)[None, :]
     octets = tl.load(addresses[:, None].to(tl.pointer_type(tl.uint8)) + positions)
-    return tl.sum(octets.to(tl.uint64) << (8 * positions).to(tl.uint64), 1)
+    return tl.sum(octets.to(tl.uint64) << (8 * positions).to(tl.uint64), 1)  # pyright: ignore[reportReturnType]
 
 
 @triton.jit(do_not_specialize=["data", "stride", "size", "constants", "sums"])
@@ -133,7 +139,7 @@ def _walk_sums(
     state = tl.load(keys + _STATE) + tl.load(own_sums)
     unrolled_end = kibs - (kibs - 1) % steps
     for first in range(1, unrolled_end, steps):
-        for step in tl.static_range(steps):
+        for step in tl.static_range(steps):  # pyright: ignore[reportGeneralTypeIssues]
             state = _scramble(state, key) + tl.load(own_sums + first * 8 + step * 8)
     for kib in range(unrolled_end, kibs):
         state = _scramble(state, key) + tl.load(own_sums + kib * 8)

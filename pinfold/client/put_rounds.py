@@ -42,4 +42,8 @@ def stage_puts(puts: Puts, run: int = 1) -> Generator[Puts, None, None]:
 def _starts_with_cuda_tensor(blocks: Any) -> bool:
     while isinstance(blocks, list | tuple) and blocks:
         blocks = blocks[0]
-    return is_tensor(blocks) and bool(blocks.is_cuda) and blocks.dim() > 0
+    return is_tensor(blocks) and _is_cuda_array(blocks)
+
+
+def _is_cuda_array(tensor: Any) -> bool:
+    return bool(tensor.is_cuda) and tensor.dim() > 0
