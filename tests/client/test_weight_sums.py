@@ -2,6 +2,7 @@
 
 import logging
 import random
+import subprocess
 import sys
 from hashlib import shake_128
 
@@ -102,21 +103,26 @@ def test_kernel_is_tried_again_after_a_lack_of_memory(monkeypatch):
     assert tensor_checksums._choose_summer(DEVICE) is kernel.sum_rows
 
 
+COMPILE = f"""
+import triton
+from triton.backends.compiler import GPUTarget
+from pinfold.engines.identity import weight_sums
+
+constants = dict(row_words={len(FACTORS)}, step_words=weight_sums.STEP_WORDS)
+names = weight_sums._sum_row.arg_names
+signature = dict.fromkeys(names, "*i64") | dict.fromkeys(constants, "constexpr")
+source = triton.compiler.ASTSource(weight_sums._sum_row, signature, constants)
+print(len(triton.compile(source, GPUTarget("cuda", 90, 32), weight_sums.OPTIONS).asm["cubin"]))
+"""
+
+
 @pytest.mark.skipif(IS_REAL, reason="the other tests compile it for this GPU")
 def test_kernel_compiles_for_a_gpu(monkeypatch, tmp_path):
-    triton = pytest.importorskip("triton", reason="needs Triton: make transformers")
-    from triton.backends.compiler import GPUTarget
-
-    from pinfold.engines.identity import weight_sums
-
-    if triton.knobs.runtime.interpret:
-        pytest.skip("TRITON_INTERPRET is set")
+    """In a new process, because Triton's interpreter can leave the compiler patched."""
+    pytest.importorskip("triton", reason="needs Triton: make transformers")
+    monkeypatch.delenv("TRITON_INTERPRET", raising=False)
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
-    constants = {"row_words": len(FACTORS), "step_words": weight_sums.STEP_WORDS}
-    names = weight_sums._sum_row.arg_names
-    signature = {name: "constexpr" if name in constants else "*i64" for name in names}
-    source = triton.compiler.ASTSource(weight_sums._sum_row, signature, constants)
-    assert triton.compile(source, GPUTarget("cuda", 90, 32), weight_sums.OPTIONS).asm["cubin"]
+    assert int(subprocess.check_output([sys.executable, "-c", COMPILE])) > 0
 
 
 def test_engine_downloads_only_the_sums_of_an_8b_model():
