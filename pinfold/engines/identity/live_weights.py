@@ -102,7 +102,7 @@ class LiveWeights:
         if not all(map(_can_hash_tensor, tensors.values())):
             raise Unidentified("the weights are offloaded, sharded or quantized")
         stamps = _stamp_tensors(tensors)
-        # PEFT parametrizes these anew in each pass, which torch counts as a write.
+        # PEFT parametrizes these again in each pass, which torch counts as a write.
         for name in stamps.keys() & parametrized:
             stamps[name] = stamps[name]._replace(version=0)
         named = {

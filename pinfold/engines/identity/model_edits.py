@@ -87,7 +87,7 @@ def checksum_rotary_tables(models: Iterable[Any], dtype: Any, device: Any) -> di
 
 
 def _is_fixed(module: Any) -> bool:
-    """With these types, transformers computes a table anew for the length of each input."""
+    """With these types, transformers recomputes a table for the length of each input."""
     return vars(module).get("rope_type") not in ("dynamic", "longrope")
 
 
