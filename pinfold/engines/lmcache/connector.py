@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 from uuid import uuid4
 
+import torch
 from attrs import define
 from lmcache.integration.vllm import lmcache_mp_connector as upstream
-from lmcache.integration.vllm.utils import mm_hash_to_token_values
+from lmcache.integration.vllm.utils import apply_mm_hashes_to_token_ids, mm_hash_to_token_values
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.v1.utils import tensor_data
 
@@ -25,7 +26,7 @@ from pinfold.engines.lmcache.tested import TESTED
 from pinfold.engines.versions import require_attributes
 from pinfold.engines.vllm.hooks import EngineHooks
 from pinfold.engines.vllm.model import isolate_faulty_kernels, log
-from pinfold.engines.vllm.reuse import check_model_reuses_prefixes, find_unhashed_input
+from pinfold.engines.vllm.reuse import InputChecker, Inputs, check_model_reuses_prefixes
 
 if TYPE_CHECKING:
     from vllm.config.vllm import VllmConfig
@@ -43,6 +44,7 @@ INITIAL: Final = Weights("lmcache", "initial")
 class _Prompt:
     """What a request's keys stand for."""
 
+    inputs: Inputs
     fingerprint_adapter: Callable[[], str | None]
     is_cacheable: bool
     """False once its KV may be other than its keys say."""
@@ -89,28 +91,43 @@ class PinfoldLMCacheConnector(upstream.LMCacheMPConnector):
             super().__init__(vllm_config, role, kv_cache_config)
         if role == KVConnectorRole.SCHEDULER:
             self._names = _Names(vllm_config)
+            self._inputs = InputChecker(vllm_config)
             # New weights have other keys, so nothing of the old ones needs to go.
             self._hooks = EngineHooks(self._names, forget_transfers=lambda: None)
 
     def on_new_request(self, request: Request) -> None:
-        if unhashed := find_unhashed_input(self._vllm_config, request):
-            log.warning_once("pinfold: not caching requests with %s", unhashed)
-        # The later parts of streaming input change tokens that LMCache has already hashed.
-        is_covered = not (unhashed or request.resumable)
+        inputs = self._inputs.examine(request)
         adapter = self._hooks.bind_adapter(request)
-        self._names.prompts[request.request_id] = _Prompt(adapter, is_cacheable=is_covered)
+        # The later parts of streaming input change tokens that LMCache has already hashed.
+        prompt = _Prompt(inputs, adapter, is_cacheable=not request.resumable)
+        self._names.prompts[request.request_id] = prompt
         super().on_new_request(request)
 
     def _get_or_create_request_tracker(self, request: Request) -> Any:
         known = self.request_trackers.get(request.request_id)
         tracker = super()._get_or_create_request_tracker(request)
-        if tracker is not known and (salt := self._make_salt(request)):
+        if tracker is known:
+            return tracker
+        self._name_media_by_content(request, tracker)
+        if salt := self._make_salt(request):
             tokens = tracker.get_token_ids_slice(0, request.num_prompt_tokens)
             replaced = tokens[:SALT_TOKENS]
             digest = hash_json_value([salt, replaced])
             tokens[:SALT_TOKENS] = mm_hash_to_token_values(digest, len(replaced))
             tracker.mm_adjusted_prompt_ids = tokens
         return tracker
+
+    def _name_media_by_content(self, request: Request, tracker: Any) -> None:
+        """LMCache has replaced their tokens by their names, which may be a client's UUIDs."""
+        media = self._names.prompts[request.request_id].inputs.media
+        if media is None:
+            return
+        features = zip(request.mm_features, media.checksums, strict=True)
+        names = [hash_json_value([each.identifier, checksum]) for each, checksum in features]
+        positions = [each.mm_position for each in request.mm_features]
+        tokens = torch.tensor(request.prompt_token_ids)
+        apply_mm_hashes_to_token_ids(tokens, names, positions)
+        tracker.mm_adjusted_prompt_ids = tokens.tolist()
 
     def _make_salt(self, request: Request) -> dict[str, Any]:
         """Return what LMCache's hashes omit. That is nothing for a plain request."""
@@ -130,7 +147,7 @@ class PinfoldLMCacheConnector(upstream.LMCacheMPConnector):
     def _describe_model(self, prompt: _Prompt) -> tuple[Any, ...] | None:
         """Return None if no key could describe it."""
         adapter = prompt.fingerprint_adapter()
-        if adapter is None or self._names.is_bypassed:
+        if adapter is None or self._names.is_bypassed or not prompt.inputs.are_covered():
             return None
         return self._names.identity.name, adapter
 

@@ -41,6 +41,8 @@ class ForeignConnector:
     def _on_new_request(self, on_new_request: Any, request: Request) -> Any:
         prompt = self._catalog.get_request_lookup_record(request.request_id)
         prompt.fingerprint_adapter = self._hooks.bind_adapter(request)
+        groups = self._connector.connector_scheduler.config.kv_group_configs
+        self._catalog.bind_inputs(request, groups)
         return on_new_request(request)
 
     def _on_step(self, build_meta: Any, scheduler_output: SchedulerOutput) -> Any:

@@ -7,15 +7,18 @@ Every list here names what is known to be safe, so that anything new is left out
 from __future__ import annotations
 
 import inspect
-import re
-from functools import cache
+from collections.abc import Callable
+from functools import cache, partial
 from importlib import import_module
 from itertools import compress
 from typing import Any, Final
 
+from attrs import frozen
 from vllm import envs
 
 from pinfold.engines.vllm.compat import list_layer_managers, list_layer_specs
+from pinfold.engines.vllm.media import Media, MediaNames, is_readable
+from pinfold.engines.vllm.model import log
 
 MANAGERS: Final = frozenset(
     {
@@ -78,8 +81,6 @@ OTHER_ARGUMENTS: Final = frozenset(
 Some change its scheduling or its blocks. The seeds of `draw_request_arguments` compare the tokens
 of such requests with those of an engine without a cache.
 """
-CONTENT_HASH: Final = re.compile(r"(content:)?([0-9a-f]{64}){1,2}")
-"""The name of a multimodal input that vLLM has hashed, unlike a counter or a client's UUID."""
 COUNTED_MEDIA: Final = (
     "multimodal inputs, which vLLM does not hash with --no-enable-prefix-caching and "
     "--mm-processor-cache-gb 0; remove one of the two flags"
@@ -140,12 +141,48 @@ def _are_media_named_by_counter(config: Any) -> bool:
     )
 
 
+@frozen
+class Inputs:
+    """What a request's cache keys need beyond vLLM's block hashes."""
+
+    are_covered: Callable[[], bool]
+    """Whether the keys then stand for its content. A waiting request is asked in every step."""
+    media: Media | None = None
+
+
+class InputChecker:
+    """Examines each new request of one engine."""
+
+    def __init__(self, config: Any) -> None:
+        self._config = config
+        self._names = MediaNames()
+
+    def examine(self, request: Any) -> Inputs:
+        if request.resumable:  # it gets new inputs as it runs
+            return Inputs(partial(self._are_hashed, request))
+        is_hashed = self._are_hashed(request)
+        if not (request.mm_features and all(map(is_readable, request.mm_features))):
+            return Inputs(partial(bool, is_hashed))
+        # Also if the request bypasses pinfold, because it still fills vLLM's own caches.
+        media = self._names.identify(request)
+        if media.is_ambiguous():
+            log.warning_once("pinfold: not caching requests with a UUID that names several inputs")
+        return Inputs(lambda: is_hashed and not media.is_ambiguous(), media)
+
+    def _are_hashed(self, request: Any) -> bool:
+        if unhashed := find_unhashed_input(self._config, request):
+            log.warning_once("pinfold: not caching requests with %s", unhashed)
+        return not unhashed
+
+
 def find_unhashed_input(config: Any, request: Any) -> str:
-    """Describe an input that vLLM's block hashes do not identify by content, or return ""."""
+    """Describe an input whose content no cache key would cover, or return ""."""
     if request.mm_features and _are_media_named_by_counter(config):
         return COUNTED_MEDIA
-    if not all(CONTENT_HASH.fullmatch(each.mm_hash or "") for each in request.mm_features):
-        return "multimodal inputs that the client names by a UUID; omit the UUIDs"
+    if not all(map(is_readable, request.mm_features)):
+        return "multimodal inputs that the scheduler cannot read; use --mm-processor-cache-type lru"
+    if request.mm_features and request.resumable:
+        return "multimodal streaming input"
     if request.prompt_is_token_ids is not None and _has_token_zero(request):
         return "both embeddings and token 0, which vLLM hashes like an embedding of zeros"
     if request.pooling_params is not None and request.pooling_params.extra_kwargs:
