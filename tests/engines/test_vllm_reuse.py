@@ -57,7 +57,7 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
         llm.ask(show("red", uuid="photo-1"))
         llm.ask(make_prompt(1))
     with connect(cluster.endpoint) as cache:
-        assert sum(list_run_lengths(cache)) == 2 + (not is_counted)
+        assert sum(list_run_lengths(cache)) == (2 if is_counted else 4)
     with start_engine(image_model, cluster.endpoint, extra, **IMAGES | flags) as llm:
         blue = llm.ask(show("blue"))
         named = llm.ask(show("blue", uuid="photo-1"))
@@ -66,8 +66,8 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
         again = llm.ask(show("red"))
         assert (again["cached"], again["tokens"]) == (0 if is_counted else 256, red["tokens"])
         assert llm.check(make_prompt(1)) == 512
-        reason = "--mm-processor-cache-gb 0" if is_counted else "names by a UUID"
-        assert llm.read_log().count(reason) == 1
+        assert llm.read_log().count("pinfold: not caching") == is_counted
+        assert llm.read_log().count("--mm-processor-cache-gb 0") == is_counted
 
 
 @SLOW
