@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from threading import Lock
 
@@ -21,6 +21,12 @@ class ChunkCounters:
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
         with self._lock:
             self._counts.update(outcomes)
+
+    def add(self, counts: Mapping[str, int], times_us: Mapping[str, int]) -> None:
+        """Add what has been taken from other counters."""
+        with self._lock:
+            self._counts.update(counts)
+            self._spent_us.update(times_us)
 
     def take_counts(self) -> Counter[str]:
         with self._lock:

@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from threading import Lock
 from typing import Any, Final
 
 from pinfold.engines.chunks import shorten_switch_interval
+from pinfold.engines.counters import ChunkCounters
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.batches import Batch, BatchMover, Row, unpack_failure
@@ -18,7 +18,6 @@ from pinfold.engines.transfer.direct import DirectTransfers
 from pinfold.engines.transfer.jobs import Shard
 from pinfold.engines.transfer.paged import TransferWindow
 from pinfold.engines.transfer.process import TransferProcess
-from pinfold.system.clock import monotonic_ns
 
 LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""
@@ -55,9 +54,7 @@ class Transfers:
         self.store_threads = ThreadPoolExecutor(self.threads, "pinfold-store")
         self._chunk_bytes = chunk_bytes
         self._health = health
-        self._lock = Lock()  # guards the counters
-        self._counts = Counter[str]()
-        self._times_us = Counter[str]()
+        self._counters = ChunkCounters()
         use_threads = partial(BatchMover, options, *(window.memory for window in windows))
         self._mover: TransferProcess | BatchMover
         if uses_process:
@@ -76,11 +73,9 @@ class Transfers:
     def load_directly(self, shards: Sequence[Shard], template: KeyTemplate) -> list[Shard]:
         """Load shards from shared memory into their blocks. Return those that need `load`."""
         assert self.direct is not None
-        started_ns = monotonic_ns()
-        loaded = self.direct.load(shards, template)
-        with self._lock:
-            self._counts.update(["loaded"] * sum(loaded))
-            self._times_us["load"] += (monotonic_ns() - started_ns) // 1_000
+        with self._counters.measure_time("load"):
+            loaded = self.direct.load(shards, template)
+        self.count_outcomes(["loaded"] * sum(loaded))
         return [shard for shard, is_loaded in zip(shards, loaded, strict=True) if not is_loaded]
 
     def store(self, shards: Sequence[Shard], rows: Sequence[Any], template: KeyTemplate) -> bool:
@@ -107,9 +102,7 @@ class Transfers:
         if (reply := self._mover.move(batch)) is None:
             self.count_outcomes(["lost"] * len(batch.rows))
             return False
-        with self._lock:
-            self._counts.update(reply.counts)
-            self._times_us.update(reply.times_us)
+        self._counters.add(reply.counts, reply.times_us)
         for results in reply.results:
             self._health.note(list(map(unpack_failure, results)))
         if self.direct is not None:
@@ -117,18 +110,13 @@ class Transfers:
         return reply.is_complete
 
     def count_outcomes(self, outcomes: Iterable[str]) -> None:
-        with self._lock:
-            self._counts.update(outcomes)
+        self._counters.count_outcomes(outcomes)
 
     def take_counts(self) -> Counter[str]:
-        with self._lock:
-            counts, self._counts = self._counts, Counter()
-        return counts
+        return self._counters.take_counts()
 
     def take_times_us(self) -> Counter[str]:
-        with self._lock:
-            times_us, self._times_us = self._times_us, Counter()
-        return times_us
+        return self._counters.take_times_us()
 
     def close(self) -> None:
         """Wait for the batches in flight, and disconnect."""
