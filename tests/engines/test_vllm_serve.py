@@ -5,8 +5,11 @@ import re
 import shlex
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from importlib import metadata
 from pathlib import Path
+from threading import Event
 from urllib.request import urlopen
 
 import pytest
@@ -67,6 +70,26 @@ def test_two_vllm_servers_share_prompt_and_hand_off_prefill(cluster):
     assert list_staging_pools() <= before
 
 
+@contextmanager
+def probe_in_every_second(url):
+    """Yield the list of the probes' HTTP statuses."""
+    statuses = []
+    is_done = Event()
+
+    def probe():
+        while not is_done.wait(1):
+            with urlopen(f"{url}/health_generate?timeout_s=300", timeout=300) as response:
+                statuses.append(response.status)
+
+    with ThreadPoolExecutor(1) as thread:
+        probing = thread.submit(probe)
+        try:
+            yield statuses
+        finally:
+            is_done.set()
+            probing.result()
+
+
 @SLOW
 def test_readiness_probes_cost_no_hit_and_no_checksum(cluster, model, tmp_path, monkeypatch):
     if metadata.version("vllm").startswith("0.32."):
@@ -80,13 +103,15 @@ def test_readiness_probes_cost_no_hit_and_no_checksum(cluster, model, tmp_path, 
         connect(cluster.endpoint) as cache,
     ):
         assert len(checksums.read_text()) == 2, "each server takes one at its start"
-        for seed in range(1, 6):
-            prompt = make_prompt(seed, 516)
-            request_completion(writer, model, prompt, 1)
-            wait_until(lambda n=2 * seed: sum(list_run_lengths(cache)) == n, "it is stored")
-            with urlopen(f"{probed}/health_generate?timeout_s=300", timeout=300) as response:
-                assert response.status == 200
-            assert cached_tokens(request_completion(probed, model, prompt, 1)) == 512
+        with probe_in_every_second(probed) as statuses:
+            for seed in range(1, 6):
+                prompt = make_prompt(seed, 516)
+                request_completion(writer, model, prompt, 1)
+                wait_until(lambda n=2 * seed: sum(list_run_lengths(cache)) == n, "it is stored")
+                probes = len(statuses)
+                wait_until(lambda n=probes: len(statuses) > n + 1, "a whole probe has run")
+                assert cached_tokens(request_completion(probed, model, prompt, 1)) == 512
+        assert set(statuses) == {200}
     assert len(checksums.read_text()) == 2
 
 
