@@ -71,13 +71,16 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
 
 
 @SLOW
-def test_secondary_tier_refuses_images_that_are_named_by_a_counter(cluster, image_model):
+def test_secondary_tier_bypasses_images_that_are_named_by_a_counter(cluster, image_model):
     config = make_tier_config(
         type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
     )
-    refusal = pytest.raises(AssertionError, match=r"pinfold: .* --mm-processor-cache-gb 0")
-    with refusal, start_engine(image_model, "", kv_transfer_config=config, **IMAGES | COUNTED):
-        pass
+    with start_engine(image_model, "", kv_transfer_config=config, **IMAGES | COUNTED) as llm:
+        llm.ask(show("red"))
+        llm.ask(make_prompt(1))
+        assert llm.read_log().count("--mm-processor-cache-gb 0") == 1
+    with connect(cluster.endpoint) as cache:
+        assert list_run_lengths(cache) == [600 // 32], "only the blocks of the text"
 
 
 @pytest.mark.parametrize(

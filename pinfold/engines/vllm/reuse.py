@@ -126,13 +126,6 @@ def _find_reason_to_disable_prefix_caching(model: Any, groups: list[Any]) -> str
     return "VLLM_BATCH_INVARIANT" if envs.VLLM_BATCH_INVARIANT else ""
 
 
-def check_tier_can_share_all_requests(config: Any, kv_cache_config: Any) -> None:
-    """Raise ValueError where a secondary tier, which sees no request, would have to bypass some."""
-    check_model_reuses_prefixes(config, kv_cache_config)
-    if _are_media_named_by_counter(config):
-        raise ValueError(f"pinfold: a secondary tier cannot bypass {COUNTED_MEDIA}")
-
-
 def _are_media_named_by_counter(config: Any) -> bool:
     """Return whether vLLM names images, audio and video by a counter of its process."""
     multimodal = config.model_config.multimodal_config
