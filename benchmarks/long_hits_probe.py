@@ -34,9 +34,13 @@ from pinfold import Key, Layout, connect
 from pinfold.engines import chunks, lookups
 from pinfold.engines.transfer import loads
 from pinfold.engines.transfer.paged import BlockCopier, CpuCopier
-from pinfold.engines.transfer.transfers import Transfers
 from pinfold.engines.vllm import worker
 from tests.engines.modelless import Model, ModellessEngine, start_modelless_engine
+
+try:
+    from pinfold.engines.transfer.transfers import WorkerTransfers
+except ImportError:  # For 0.12: this program also runs there.
+    from pinfold.engines.transfer.transfers import Transfers as WorkerTransfers
 
 CHUNK_TOKENS = 256
 SHARD_BYTES = 10 << 20
@@ -115,8 +119,8 @@ class Hardware:
             patch.object(BlockCopier, "record_cuda_event", lambda _: self._last_step_end),
             patch.object(CpuCopier, "copy_blocks_from_host", self._upload),
             patch.object(CpuCopier, "_download", self._download),
-            patch.object(Transfers, "load", self._slow_down_link(Transfers.load)),
-            patch.object(Transfers, "store", self._slow_down_link(Transfers.store)),
+            patch.object(WorkerTransfers, "load", self._slow_down_link(WorkerTransfers.load)),
+            patch.object(WorkerTransfers, "store", self._slow_down_link(WorkerTransfers.store)),
             patch.object(worker, "FLUSH_WAIT_S", worker.FLUSH_WAIT_S * self._slowdown),
         ):
             yield

@@ -31,7 +31,7 @@ from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.paged import Piece
 from pinfold.engines.vllm.catalog import Options
 from pinfold.engines.vllm.spec import WINDOW_BYTES_MAX
-from pinfold.engines.vllm.transfer import Transfer
+from pinfold.engines.vllm.transfer import TransferPlan
 from pinfold.engines.vllm.worker import TransferWorker
 from tests.engines.forked import make_prompt, start_engine
 from tests.engines.helpers import ON_CPU, TUNED_MALLOC, make_kv_transfer_config, make_model
@@ -61,7 +61,9 @@ def use_site() -> Iterator[str]:
         yield site.endpoint
 
 
-def run_transfer(worker: TransferWorker, submit: Callable[..., bool], transfer: Transfer) -> None:
+def run_transfer(
+    worker: TransferWorker, submit: Callable[..., bool], transfer: TransferPlan
+) -> None:
     submit(0, transfer, transfer)
     for step in worker._jobs[0].steps:
         if not step.result():
@@ -90,7 +92,7 @@ def store_request(chunk_bytes: int) -> Iterator[Callable[[], None]]:
     chunks = [os.urandom(16) for _ in range(count)]
     pieces = [Piece(0, 0, ids) for ids in torch.randperm(kv.shape[1]).view(count, -1).tolist()]
     template = KeyTemplate(TENANT, ("model", "revision"), "", "root", 1)
-    store = Transfer("r", template, chunks, dict(zip(chunks[1:], chunks, strict=False)), pieces)
+    store = TransferPlan("r", template, chunks, dict(zip(chunks[1:], chunks, strict=False)), pieces)
     with use_site() as endpoint, ExitStack() as stack:
         worker = TransferWorker(
             spec, caches, Options(endpoint=endpoint, cell=CELL, tenant=TENANT), "model"
@@ -98,7 +100,10 @@ def store_request(chunk_bytes: int) -> Iterator[Callable[[], None]]:
         stack.callback(worker.shutdown)
         run_transfer(worker, worker.submit_store, store)
         load = partial(
-            run_transfer, worker, worker.submit_load, Transfer("r", template, chunks, {}, pieces)
+            run_transfer,
+            worker,
+            worker.submit_load,
+            TransferPlan("r", template, chunks, {}, pieces),
         )
         checksum = zlib.crc32(kv.numpy())
         kv.zero_()

@@ -15,10 +15,10 @@ from pinfold.engines.chunks import LOG, list_block_sizes
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer import direct, loads
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import GpuCopier, Piece, TransferWindow
 from pinfold.engines.transfer.stores import StorePipeline
-from pinfold.engines.transfer.transfers import Transfers
+from pinfold.engines.transfer.transfers import WorkerTransfers
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.cuda_double import IS_REAL
 from tests.support.device_path import (
@@ -64,7 +64,7 @@ class Worker:
         self.copier = GpuCopier([self.cache.split(WIDTHS, 1), []], BLOCKS_PER_CHUNK, copy_ranges)
         options = {"endpoint": endpoint, "threads": 2, "cell": ""}
         self.windows = [TransferWindow(4, self.copier.row_bytes, pinned=True) for _ in range(2)]
-        self.transfers = Transfers(
+        self.transfers = WorkerTransfers(
             options,
             self.windows,
             self.copier.chunk_bytes,
@@ -82,14 +82,14 @@ class Worker:
         wait_until(self.transfers.direct.has_local_node, "the worker has mapped the node")
 
     def store(self, pieces):
-        job = Job("request", False, self.copier.record_cuda_event())
+        job = WorkerJob("request", False, self.copier.record_cuda_event())
         shards = [Shard(bytes([n]), 0, piece) for n, piece in enumerate(pieces)]
         self.stores.start(job, TEMPLATE, shards)
         self.stores.skip_cached(job, {})
         return job.steps[0].result() and all(step.result() for step in job.steps)
 
     def start_load(self, pieces):
-        self.job = Job("request", True, self.copier.record_cuda_event())
+        self.job = WorkerJob("request", True, self.copier.record_cuda_event())
         shards = [("n1", Shard(bytes([n]), 0, piece)) for n, piece in enumerate(pieces)]
         return self.loads.start(self.job, TEMPLATE, shards)
 

@@ -14,7 +14,7 @@ import torch
 from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.transfer import loads
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import CpuCopier, Piece
 from tests.support.engine_cluster import make_engines_connect_to_cache
 from tests.support.engine_windows import TEMPLATE, StepEnd, make_transfers_in_threads
@@ -43,7 +43,7 @@ class Worker:
         self.pipeline = loads.LoadPipeline(self.transfers, self.copier)
 
     def load(self, numbers, sources="a", after=None):
-        self.job = Job("request", True, after)
+        self.job = WorkerJob("request", True, after)
         return self.pipeline.start(self.job, TEMPLATE, list_shards(numbers, sources))
 
     def list_loaded_blocks(self):

@@ -17,7 +17,7 @@ pytest.importorskip("torch", reason="needs torch: make torch")
 import torch
 
 from pinfold.engines.transfer import paged
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import CpuCopier, Piece, TransferWindow
 from pinfold.engines.transfer.stores import StorePipeline
 from tests.support.engine_windows import TEMPLATE, StepEnd
@@ -105,7 +105,7 @@ class Worker:
         self.jobs = []
 
     def store(self, chunks, *, is_answered=True, after=None):
-        job = Job("request", False, after)
+        job = WorkerJob("request", False, after)
         shards = [
             Shard(b"%d/%d" % (len(self.jobs), chunk), part, Piece(0, 0, [next(self.blocks)]))
             for chunk in range(chunks)

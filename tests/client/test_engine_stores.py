@@ -13,7 +13,7 @@ import torch
 from pinfold.embed.local import LocalCache
 from pinfold.engines.chunks import Chunks
 from pinfold.engines.transfer import stores
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import CpuCopier, Piece
 from pinfold.engines.transfer.stores import StorePipeline
 from tests.support.engine_cluster import make_engines_connect_to_cache
@@ -62,7 +62,7 @@ class Worker:
         self.jobs = []
 
     def store(self, blocks, *, is_answered=True, after=None):
-        job = Job("request", False, after)
+        job = WorkerJob("request", False, after)
         self.jobs.append(job)
         shards = [Shard(bytes([n]), 0, Piece(0, 0, [n])) for n in blocks]
         self.pipeline.start(job, TEMPLATE, shards)

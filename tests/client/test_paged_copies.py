@@ -10,7 +10,7 @@ import torch
 
 from pinfold.backends.tensors import wait_for_cuda_event
 from pinfold.engines.transfer.gate import DeviceGate
-from pinfold.engines.transfer.jobs import Job
+from pinfold.engines.transfer.jobs import WorkerJob
 from pinfold.engines.transfer.paged import (
     CpuCopier,
     GpuCopier,
@@ -172,7 +172,7 @@ def test_gate_sleeps_until_the_step_ends_on_its_device(gpu):
     with torch.cuda.device(1):
         copier = GpuCopier([make_layers("cuda:1")], PER_CHUNK, gpu.copy_ranges)
         step = torch.cuda.current_stream()
-        job = Job("request", True, copier.record_cuda_event())
+        job = WorkerJob("request", True, copier.record_cuda_event())
         gate.admit(job, lambda: ended.append(not step.work))
     assert wait_until(lambda: ended) == [True]
     gate.close()

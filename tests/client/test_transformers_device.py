@@ -71,7 +71,7 @@ class Prompt:
             for heads, widths, dtype in formats
         ]
         self.failures = []
-        self.transfers = transfers.Transfers(cache, KnownChunks(cache), self.failures.append)
+        self.transfers = transfers.CallTransfers(cache, KnownChunks(cache), self.failures.append)
 
     def make_empty_layers(self):
         return [

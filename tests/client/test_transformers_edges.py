@@ -13,7 +13,7 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 
 import pinfold
 from pinfold.engines.transformers import cached_call, costs, layers
-from pinfold.engines.transformers.transfers import Transfers
+from pinfold.engines.transformers.transfers import CallTransfers
 from pinfold.loops.client.loop import ClientLoop
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
@@ -114,13 +114,13 @@ def test_drawn_conversations_give_equal_logits(cache, monkeypatch, name, window)
     rng = random.Random(window)
     model = build_model(name, **({"sliding_window": window} if window else {}))
     cached = make_prefix_cache(model, cache, chunk_tokens=CHUNK)
-    load = Transfers.load
+    load = CallTransfers.load
 
     def load_some(self, keys, buffers):
         arriving = rng.choice([len(keys)] * 3 + [rng.randrange(len(keys))])
         return load(self, keys[:arriving], buffers[:arriving])
 
-    monkeypatch.setattr(Transfers, "load", load_some)
+    monkeypatch.setattr(CallTransfers, "load", load_some)
     hits = 0
     for conversation in range(5):
         tokens = []

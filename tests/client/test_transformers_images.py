@@ -14,7 +14,7 @@ import torch
 
 import pinfold
 from pinfold.engines.transformers import cached_call, costs
-from pinfold.engines.transformers.transfers import Transfers
+from pinfold.engines.transformers.transfers import CallTransfers
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
@@ -134,7 +134,7 @@ def check_drawn_calls(view, monkeypatch, name, seed):
     rng = random.Random(f"{name} {seed}")
     monkeypatch.setattr(cached_call, "STATE_TOKENS", rng.choice([16, 512]))
     viewer = view(name, chunk_tokens=rng.choice([3, 7, CHUNK, 64]))
-    load = Transfers.load
+    load = CallTransfers.load
 
     def load_some(self, keys, buffers):
         arriving = rng.randrange(len(keys))
@@ -149,7 +149,7 @@ def check_drawn_calls(view, monkeypatch, name, seed):
             prompt = viewer.make_prompt(*scene, text)
             is_damaged = rng.random() < 0.25
             with monkeypatch.context() as patch:
-                patch.setattr(Transfers, "load", load_some if is_damaged else load)
+                patch.setattr(CallTransfers, "load", load_some if is_damaged else load)
                 answer = viewer.ask(prompt, reply=rng.randint(1, 8), **rng.choice(MODES))
             assert is_damaged or (answer.hit >= prompt.end) == bool(turn)
             chat = answer.tokens[prompt.end + 1 :]
@@ -261,11 +261,11 @@ def test_hit_that_ends_within_an_image_ends_before_it(view, cache, monkeypatch, 
     viewer = view(name, chunk_tokens=4)
     prompt = viewer.make_prompt(HEAD, CAT, FIRST)
     viewer.ask(prompt)
-    find_prefix = Transfers.find_prefix
+    find_prefix = CallTransfers.find_prefix
     chunks = -(-prompt.end // 4)
     with monkeypatch.context() as patch:
         patch.setattr(
-            Transfers,
+            CallTransfers,
             "find_prefix",
             lambda *arguments, **options: min(find_prefix(*arguments, **options), chunks - 1),
         )

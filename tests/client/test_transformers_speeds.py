@@ -180,7 +180,7 @@ def test_store_of_many_states_is_judged_by_its_longest_hit(start, monkeypatch):
 def test_slow_source_leaves_the_hits_of_a_fast_one(start, monkeypatch):
     program = start()
     source = ""
-    monkeypatch.setattr(cached_call.Transfers, "name_source", lambda *_: source)
+    monkeypatch.setattr(cached_call.CallTransfers, "name_source", lambda *_: source)
     hits = {}
     for source, program.load in [("DRAM", 0.1), ("SSD", 2)] * 5:
         hits.setdefault(source, []).extend(program.list_hits(1))

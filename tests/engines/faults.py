@@ -10,9 +10,9 @@ from pinfold.engines.transfer import loads
 from pinfold.engines.transfer.batches import Batch
 from pinfold.engines.transfer.framing import read_frame
 from pinfold.engines.transfer.paged import CpuCopier
-from pinfold.engines.transfer.transfers import Transfers
+from pinfold.engines.transfer.transfers import WorkerTransfers
 
-LOAD = Transfers.load
+LOAD = WorkerTransfers.load
 SKIPPED_S = []
 
 
@@ -38,7 +38,7 @@ class WorkerFaults:
 
     def fail_loads(self, rank):
         if self.rank == rank:
-            Transfers.load = lambda *_: False
+            WorkerTransfers.load = lambda *_: False
 
     def set_fetch_time(self, seconds, rank):
         """Stop the loads' clock, except that each fetch of one rank advances it."""
@@ -47,7 +47,7 @@ class WorkerFaults:
             SKIPPED_S.append(seconds * (self.rank == rank))
             return LOAD(*args)
 
-        Transfers.load = load
+        WorkerTransfers.load = load
         loads.monotonic = lambda: sum(SKIPPED_S)
 
     def signal_transfer_process(self, work, number, rank):

@@ -6,7 +6,7 @@ from pinfold.engines.chunks import LOG
 from pinfold.engines.health import Health
 from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.transfer.paged import TransferWindow
-from pinfold.engines.transfer.transfers import Transfers
+from pinfold.engines.transfer.transfers import WorkerTransfers
 
 TEMPLATE = KeyTemplate("t", ("m", "r"), "", "", 1)
 
@@ -25,7 +25,7 @@ class StepEnd(Event):
 
 
 def make_transfers_in_threads(threads, rows, row_bytes):
-    return Transfers(
+    return WorkerTransfers(
         {"endpoint": "the-endpoint", "threads": threads},
         [TransferWindow(rows, row_bytes, pinned=False) for _ in range(2)],
         [row_bytes],

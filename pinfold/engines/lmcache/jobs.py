@@ -18,7 +18,7 @@ with explain_import_errors("LMCache", "lmcache", TESTED):
 log = init_logger("lmcache.pinfold")
 
 
-class Job(NamedTuple):
+class BackgroundJob(NamedTuple):
     future: Future[Any]
     failure_result: Any
 
@@ -31,7 +31,7 @@ class BackgroundJobs:
         self._submit = submit
         self._job_ids = numbers
         self._lock = Lock()  # guards the attributes below
-        self._jobs: dict[int, Job] = {}
+        self._jobs: dict[int, BackgroundJob] = {}
         """The jobs whose results LMCache has not fetched."""
         self._finished: set[int] = set()
         self._discarded: set[int] = set()
@@ -49,7 +49,7 @@ class BackgroundJobs:
                 future.cancel()
             else:
                 future = self._submit(work, *args)
-            self._jobs[job_id] = Job(future, failure_result)
+            self._jobs[job_id] = BackgroundJob(future, failure_result)
         future.add_done_callback(partial(self._on_job_done, job_id))
         return job_id
 

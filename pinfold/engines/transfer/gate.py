@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from pinfold.backends.tensors import wait_for_cuda_event
-from pinfold.engines.transfer.jobs import Job
+from pinfold.engines.transfer.jobs import WorkerJob
 
 
 class DeviceGate:
@@ -20,9 +20,9 @@ class DeviceGate:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "pinfold-gate")
-        self._waiting: dict[Job, Callable[[], object]] = {}
+        self._waiting: dict[WorkerJob, Callable[[], object]] = {}
 
-    def admit(self, job: Job, proceed: Callable[[], object]) -> None:
+    def admit(self, job: WorkerJob, proceed: Callable[[], object]) -> None:
         """Call `proceed`, which must not block, once the job's event has passed.
 
         Call this method in the engine's thread.
@@ -33,14 +33,14 @@ class DeviceGate:
         else:
             self._thread.submit(self._await_event, job)
 
-    def _await_event(self, job: Job) -> None:
+    def _await_event(self, job: WorkerJob) -> None:
         try:
             wait_for_cuda_event(job.after)
         finally:
             # Each copy still follows the event on its stream, and so reports a device's error.
             self._release(job)
 
-    def _release(self, job: Job) -> None:
+    def _release(self, job: WorkerJob) -> None:
         if proceed := self._waiting.pop(job, None):  # `close` and the thread may both get here
             proceed()
 

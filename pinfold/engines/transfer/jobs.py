@@ -30,7 +30,7 @@ class Shard(NamedTuple):
 
 
 @define(eq=False)
-class Job:
+class WorkerJob:
     request: str
     is_load: bool
     after: Any

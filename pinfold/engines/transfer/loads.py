@@ -21,9 +21,9 @@ from pinfold.engines.lookups import KeyTemplate
 from pinfold.engines.rates import LoadSample
 from pinfold.engines.stalls import Stalls
 from pinfold.engines.transfer.gate import DeviceGate
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import BlockCopier
-from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, Transfers
+from pinfold.engines.transfer.transfers import LOAD_TIMEOUT_MS, WorkerTransfers
 from pinfold.system.clock import monotonic
 
 PROGRESS_S: Final = 0.25
@@ -79,7 +79,7 @@ class _Batch(NamedTuple):
 
 @define(eq=False)
 class _Load:
-    job: Job
+    job: WorkerJob
     template: KeyTemplate | None
     number: int
     probed_source: str | None = None
@@ -104,7 +104,7 @@ class _Load:
 class LoadPipeline:
     """Spreads each load over the load threads of `transfers`. Loads take turns by batch."""
 
-    def __init__(self, transfers: Transfers, copier: BlockCopier) -> None:
+    def __init__(self, transfers: WorkerTransfers, copier: BlockCopier) -> None:
         self._transfers = transfers
         self._window = transfers.load_window
         self._copier = copier
@@ -119,7 +119,7 @@ class LoadPipeline:
         self._samples: list[LoadSample] = []
 
     def start(
-        self, job: Job, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
+        self, job: WorkerJob, template: KeyTemplate | None, shards: Iterable[tuple[str, Shard]]
     ) -> Future[bool]:
         """Load shards, each given after its source, into their blocks. Stop at the first failure.
 
@@ -144,7 +144,9 @@ class LoadPipeline:
         with self._lock:
             if any(load.probed_source == source for load in self._running):
                 return
-        probe = _Load(Job("", True, None), template, next(self._numbers), probed_source=source)
+        probe = _Load(
+            WorkerJob("", True, None), template, next(self._numbers), probed_source=source
+        )
         self._submit_fetch(self._plan_batches, probe, shards)
 
     def take_samples(self) -> list[LoadSample]:
@@ -325,7 +327,7 @@ class LoadPipeline:
     def _count_bytes(self, shards: Iterable[Shard]) -> int:
         return sum(self._copier.chunk_bytes[shard.piece.group] for shard in shards)
 
-    def _record_bytes(self, job: Job, size_bytes: int) -> None:
+    def _record_bytes(self, job: WorkerJob, size_bytes: int) -> None:
         with self._lock:
             job.size_bytes += size_bytes
 

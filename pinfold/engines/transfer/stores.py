@@ -22,9 +22,9 @@ from attrs import define, field
 
 from pinfold.engines.lookups import CachedShards, KeyTemplate
 from pinfold.engines.transfer.gate import DeviceGate
-from pinfold.engines.transfer.jobs import Job, Shard
+from pinfold.engines.transfer.jobs import Shard, WorkerJob
 from pinfold.engines.transfer.paged import BlockCopier
-from pinfold.engines.transfer.transfers import Transfers
+from pinfold.engines.transfer.transfers import WorkerTransfers
 from pinfold.system.clock import monotonic
 
 STORE_TIMEOUT_MS: Final = 10_000
@@ -43,7 +43,7 @@ def _has_any(shard: Shard, blocks: Blocks) -> bool:
 
 @define(eq=False)
 class _Store:
-    job: Job
+    job: WorkerJob
     template: KeyTemplate
     queued: deque[Shard]
     urgent: deque[Shard] = field(factory=deque)
@@ -76,7 +76,7 @@ class StorePipeline:
 
     def __init__(
         self,
-        transfers: Transfers,
+        transfers: WorkerTransfers,
         copier: BlockCopier,
         batch_rows: int,
         timeout_ms: int,
@@ -95,9 +95,9 @@ class StorePipeline:
         # Guards the stores. The window calls back with its own lock held, so never hold this one
         # during a call of the window.
         self._changed = Condition()
-        self._stores: dict[Job, _Store] = {}
+        self._stores: dict[WorkerJob, _Store] = {}
 
-    def start(self, job: Job, template: KeyTemplate, shards: Iterable[Shard]) -> None:
+    def start(self, job: WorkerJob, template: KeyTemplate, shards: Iterable[Shard]) -> None:
         """Queue a store, which waits for the job's event and for `skip_cached`."""
         store = _Store(job, template, deque(shards))
         job.steps.append(store.result)
@@ -113,7 +113,7 @@ class StorePipeline:
             self._changed.notify_all()
         self._window.wake()  # the engine may already want this store's blocks
 
-    def skip_cached(self, job: Job, cached: CachedShards | None) -> None:
+    def skip_cached(self, job: WorkerJob, cached: CachedShards | None) -> None:
         """Let a store proceed with the shards that are not cached. None drops it."""
         with self._changed:
             if (store := self._stores.get(job)) is None:
@@ -131,7 +131,7 @@ class StorePipeline:
         self._window.wake()  # the free rows may suffice for this store
 
     def reclaim(
-        self, wanted: Mapping[Job, Blocks], wait_s: float, *, awaits_device: bool = True
+        self, wanted: Mapping[WorkerJob, Blocks], wait_s: float, *, awaits_device: bool = True
     ) -> None:
         """Return once the stores no longer read these blocks. Call it in the engine's thread.
 

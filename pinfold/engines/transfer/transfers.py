@@ -24,7 +24,7 @@ LOAD_TIMEOUT_MS: Final = 2_000
 """The timeout for one batch, unless the option `timeout` is set."""
 
 
-class Transfers:
+class WorkerTransfers:
     """Moves batches in a transfer process, or without `uses_process` in the calling threads.
 
     `options` are those of `Chunks`. `chunk_bytes` has the size of a shard for each `Piece.group`.

@@ -32,7 +32,7 @@ from pinfold.engines.transformers.live_model import MODEL_CHANGED, LiveModel
 from pinfold.engines.transformers.models import Uncacheable
 from pinfold.engines.transformers.prompts import Prompt
 from pinfold.engines.transformers.speeds import CallTimer
-from pinfold.engines.transformers.transfers import Transfers
+from pinfold.engines.transformers.transfers import CallTransfers
 from pinfold.system.clock import monotonic
 
 STATE_TOKENS: Final = 512
@@ -50,7 +50,7 @@ class CachedCall:
         self,
         model: LiveModel,
         prompt: Prompt,
-        transfers: Transfers,
+        transfers: CallTransfers,
         timer: CallTimer,
         chunk_tokens: int,
         tenant: str,

@@ -31,7 +31,7 @@ from pinfold.engines.source_log import SourceLog
 from pinfold.engines.vllm.hooks import find_starting_scheduler, wrap_method
 from pinfold.engines.vllm.manager import WorkerManager
 from pinfold.engines.vllm.model import log
-from pinfold.engines.vllm.transfer import Transfer
+from pinfold.engines.vllm.transfer import TransferPlan
 from pinfold.system.clock import monotonic
 
 PROBE_WAIT_MAX_S: Final = 0.25
@@ -85,7 +85,7 @@ class RecomputePolicy:
         self._counts_fixed_costs = not current_platform.is_cpu()
         self._declined_tokens: dict[str, int] = {}
         """Those of this step, by request. A request may still be held, or fail to get blocks."""
-        self._probes: list[Transfer] = []
+        self._probes: list[TransferPlan] = []
         self._awaited_probes: dict[str, Allowance] = {}
         """The sources whose hits wait for a probe."""
         wrap_method(scheduler, "update_from_output", self._on_step_end)
@@ -194,7 +194,7 @@ class RecomputePolicy:
         if tokens := self._declined_tokens.pop(request, 0):
             self._manager.token_counts["declined"] += tokens
 
-    def start_step(self, scheduler_output: Any) -> list[Transfer]:
+    def start_step(self, scheduler_output: Any) -> list[TransferPlan]:
         """Time the step's new prompts, and return its probes."""
         now_s = monotonic()
         self._time_lone_load(scheduler_output, now_s)

@@ -11,11 +11,11 @@ from pinfold.engines.transfer.framing import PackedRoute
 from pinfold.engines.transfer.paged import Piece
 
 LateAnswers = dict[int, CachedShards | None]
-"""The results of the lookups that stores await, by `Transfer.late_answer`. None drops a store."""
+"""The results of the stores' lookups, by `TransferPlan.late_answer`. None drops a store."""
 
 
 @define
-class Transfer:
+class TransferPlan:
     """The chunks of one load or store, as the scheduler sends them to every worker."""
 
     request: str
