@@ -1,4 +1,7 @@
-"""The differences between the supported vLLM versions. No other module of the adapter has any.
+"""The differences between the supported vLLM versions. No other module selects code by version.
+
+Other modules use its results, as `model.CHUNK_FORMAT` does, or serve all versions in the way that
+one of them needs, as `TransferWorker.get_finished` does.
 
 Each difference is detected by a name, not by a version number, so that builds between two releases
 work too. Only faulty kernels have no name to go by.
