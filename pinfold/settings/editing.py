@@ -1,4 +1,4 @@
-"""Changes the settings in a `pinfold.toml`, and keeps its comments and layout."""
+"""Changes the settings in a `pinfold.toml`, and keeps its comments, layout and line endings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from pinfold.settings.schema import normalize_name
 from pinfold.settings.sources import ConfigError, format_toml
-from pinfold.system.text_files import read_text
+from pinfold.system.text_files import read_line_ending, read_text
 
 
 def format_edited_file(file: Path, values: Mapping[str, Any]) -> str:
@@ -18,15 +18,29 @@ def format_edited_file(file: Path, values: Mapping[str, Any]) -> str:
     import tomlkit  # only a command that edits a file should need it
 
     document = tomlkit.parse(read_text(file))
-    _edit_table(document, tomllib.loads(format_toml(values)))
+    wanted = tomllib.loads(format_toml(values))
+    for key, _ in document.body:
+        if key is not None and key.is_dotted() and normalize_name(key.key) == "stores":
+            # A new `[stores.NAME]` would go below this key, and take the keys that follow it.
+            wanted["stores"] = _make_inline_tables(wanted.get("stores", {}))
+    _edit_table(document, wanted)
     text = tomlkit.dumps(document)
     # tomlkit writes invalid TOML for some layouts, such as a list whose lines start with commas.
     with suppress(tomllib.TOMLDecodeError):
         if tomllib.loads(text) == document.unwrap():
-            return text
+            return text.replace("\n", read_line_ending(file))
     raise ConfigError(
         f"cannot edit {file} in its present layout: put each list on one line, and try again"
     )
+
+
+def _make_inline_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
+    import tomlkit
+
+    inline = {name: tomlkit.inline_table() for name in tables}
+    for name, table in inline.items():
+        table.update(tables[name])
+    return inline
 
 
 def _edit_table(table: MutableMapping[str, Any], wanted: Mapping[str, Any]) -> None:

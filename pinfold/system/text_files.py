@@ -71,3 +71,10 @@ def read_text(
         raise UnicodeError(f"the file is not valid {error.encoding.upper()}; {_REMEDY}") from None
     check_decoded(text)
     return text
+
+
+def read_line_ending(file: Path) -> str:
+    """Return CRLF if the first line of a file that `read_text` accepts ends so, and else LF."""
+    raw = file.read_bytes()
+    first_line, _, _ = raw.decode(find_encoding(raw)).partition("\n")
+    return "\r\n" if first_line.endswith("\r") else "\n"

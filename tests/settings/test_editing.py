@@ -35,7 +35,7 @@ def test_site_changes_only_the_given_values(cli, file, encoding, newline):
     file.write_text(before, encoding=encoding, newline=newline)
     cli("site", str(file.parent), "--dram=2GiB", "--nodes=a/n3")
     expected = before.replace('"1GiB"', '"2GiB"').replace('"b/n2"', '"b/n2", "a/n3"')
-    assert file.read_text(encoding="utf-8") == expected
+    assert file.read_bytes() == expected.replace("\n", newline).encode()
 
 
 def test_site_leaves_the_file_alone_if_no_setting_changes(cli, file):
@@ -45,10 +45,12 @@ def test_site_leaves_the_file_alone_if_no_setting_changes(cli, file):
     assert file.read_bytes() == before
 
 
-def test_remove_cell_removes_only_its_nodes(cli, file):
-    before = file.read_text(encoding="utf-8")
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_remove_cell_removes_only_its_nodes(cli, file, newline):
+    file.write_text(file.read_text(encoding="utf-8"), encoding="utf-8", newline=newline)
+    before = file.read_bytes()
     cli(f"--config={file}", "remove-cell", "b", code=1)  # no directory confirms the revocation
-    assert file.read_text(encoding="utf-8") == before.replace(', "b/n2"', "")
+    assert file.read_bytes() == before.replace(b', "b/n2"', b"")
     assert [key.name for key in file.parent.glob("node*.key")] == ["node-n1.key"]
 
 
@@ -72,6 +74,10 @@ def test_site_without_tomlkit_changes_nothing(cli, file, monkeypatch):
         "[node]\n# mine\ngroup_slots = 64\n[client]\noptimistic_reads = true\n",
         '[stores.Big]\npath = "/a"  # mine\n[node]\nworkers = 3\n[stores.big]\npath = "/b"\n',
         '[stores]\n"a.b" = {path = "/a"}  # mine\n',
+        'stores.warm.path = "/a"  # mine\ndirectory.eviction = "lfu"\n',
+        'Stores.warm.path = "/a"  # mine\nnode.workers = 3\nStores.warm.capacity = "1GiB"\n',
+        'stores.warm = {path = "/a"}  # mine\nnode.workers = 3\n[stores.hot]\npath = "/b"\n',
+        '[stores]\nwarm.path = "/a"  # mine\nhot.path = "/b"\nwarm.capacity = "1GiB"\n',
     ],
 )
 def test_edited_file_has_the_new_values_in_any_spelling(tmp_path, text):
@@ -134,6 +140,12 @@ def test_new_setting_does_not_separate_a_comment_from_the_next_section(tmp_path)
     text = '[node]\nworkers = 3\n\n# about\n# the log\n[logging]\nlevel = "info"\n'
     edited = edit(tmp_path, text, {"node.ssd": "9GiB"})
     assert edited == text.replace("= 3\n", '= 3\nssd = "9GiB"\n')
+
+
+def test_new_store_beside_dotted_keys_takes_one_line(tmp_path):
+    text = 'stores.warm.path = "/a"\ndirectory.eviction = "lfu"\n'
+    edited = edit(tmp_path, text, {"stores": "cold=/c"})
+    assert edited == text.replace('"/a"\n', '"/a"\nstores.cold = {path = "/c"}\n')
 
 
 def test_site_refuses_a_layout_that_an_edit_would_break(cli, file):
