@@ -6,23 +6,32 @@ A block that does not shrink is stored unchanged. Readers recognize it by its st
 from __future__ import annotations
 
 from pinfold.backends.tier import TierCorrupt, TierIo
+from pinfold.system.zstd import import_zstd
 
 try:
-    import zstandard
-except ImportError:
-    raise TierIo("compressed stores need zstandard: pip install '.[zstd]' in a clone") from None
+    zstd = import_zstd()
+except ImportError as error:
+    raise TierIo(str(error)) from None
 
 
 def compress_blocks(blocks: list[memoryview]) -> list[memoryview]:
-    compressor = zstandard.ZstdCompressor(level=1)
-    return [min(block, memoryview(compressor.compress(block)), key=len) for block in blocks]
+    """Return one frame for each block. Its header has the block's size, which readers require."""
+    compressor = zstd.ZstdCompressor(level=1)
+    frames = (compressor.compress(block, compressor.FLUSH_FRAME) for block in blocks)
+    return [
+        min(block, memoryview(frame), key=len) for block, frame in zip(blocks, frames, strict=True)
+    ]
 
 
 def decompress_block(name: str, stored: memoryview, size: int) -> memoryview:
     try:
         # Check first, so that a corrupt length cannot cause a huge allocation.
-        if zstandard.frame_content_size(stored) != size:
+        if zstd.get_frame_info(stored).decompressed_size != size:
             raise TierCorrupt(f"a compressed block of {name} has the wrong length")
-        return memoryview(zstandard.ZstdDecompressor().decompress(stored))
-    except zstandard.ZstdError as error:
+        decompressor = zstd.ZstdDecompressor()
+        block = decompressor.decompress(stored)
+    except zstd.ZstdError as error:
         raise TierCorrupt(f"cannot decompress a block of {name}: {error}") from None
+    if not decompressor.eof:
+        raise TierCorrupt(f"a compressed block of {name} is incomplete")
+    return memoryview(block)

@@ -82,7 +82,7 @@ class SharedStore(FileTier):
     def __init__(self, files: Files, *, compress: bool = False) -> None:
         super().__init__(files)
         if compress:
-            import_module(".compression", __package__)  # fail at startup if zstandard is missing
+            import_module(".compression", __package__)  # fail at startup if zstd is missing
         self._compress = compress
         self.scrub_ms = 0
         self.on_corrupt: Callable[[str], object] = do_nothing

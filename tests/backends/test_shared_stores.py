@@ -11,7 +11,6 @@ import pytest
 from attrs import evolve
 
 pytest.importorskip("obstore")
-pytest.importorskip("zstandard")
 
 from obstore.store import MemoryStore
 

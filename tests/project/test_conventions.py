@@ -42,6 +42,7 @@ CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open"
 # Each large third-party library, with the layers (top-level folders) that may use it. Only one
 # module per layer may import the library.
 HEAVY_LIBRARIES: dict[str, set[str]] = {
+    "backports": {"pinfold"},
     "botocore": {"backends"},
     "click": {"pinfold"},
     "coverage": {"pinfold"},
@@ -68,7 +69,6 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "xxhash": {"backends"},
     "zlib_ng": {"backends"},
     "zmq": {"transport"},
-    "zstandard": {"backends"},
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
 """Inference engines, which users install themselves. No extra of pinfold depends on them."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from contextlib import closing, suppress
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +22,7 @@ from pinfold.settings.plugins import open_custom_shared_store
 from pinfold.settings.sources import Config, ConfigError
 from pinfold.settings.stores import open_shared_store
 from pinfold.settings.units import format_rounded_size, format_size
+from pinfold.system.zstd import import_zstd
 
 MEMINFO: Final = Path("/proc/meminfo")
 
@@ -118,8 +118,11 @@ def probe_shared_store(store: StoreSettings, name: str = "NAME") -> ProbedShared
     path = store.path
     if store.backend:
         return _probe_backend(name, store)
-    if store.compression != "none" and not find_spec("zstandard"):
-        return ProbeFailure("compressed stores need zstandard: pip install '.[zstd]' in a clone")
+    if store.compression != "none":
+        try:
+            import_zstd()
+        except ImportError as error:
+            return ProbeFailure(str(error))
     if isinstance(path, str):
         return _probe_bucket(path)
     if hang := probe_for_hang(path):

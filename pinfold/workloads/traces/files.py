@@ -11,13 +11,14 @@ import os
 import re
 import zlib
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from io import BufferedReader, TextIOWrapper
 from itertools import count
 from typing import Any, Final
 
 from pinfold.core.errors import PinfoldError
 from pinfold.system.text_files import decode_stream, find_encoding
+from pinfold.system.zstd import import_zstd
 
 LINE_BYTES_MAX: Final = 1 << 26
 """The longest accepted line: about ten million tokens as text, or three million 64-bit hashes."""
@@ -32,13 +33,25 @@ Row = dict[str, Any]
 Progress = Callable[[float], None]
 """Receives the completed fraction of a task."""
 
+
+@contextmanager
+def _open_zstd(stream: BufferedReader) -> Iterator[Any]:
+    """Import zstd only for such a trace, and report its errors as gzip and bz2 do."""
+    zstd = import_zstd()
+    try:
+        with zstd.open(stream) as decompressed:
+            yield decompressed
+    except zstd.ZstdError as error:
+        raise OSError(str(error)) from error
+
+
 _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ": lzma.open,
+    b"\x28\xb5\x2f\xfd": _open_zstd,
 }
 _UNSUPPORTED: Final = {
-    b"\x28\xb5\x2f\xfd": "is compressed with zstd: decompress it with `zstd -d`",
     b"PK\x03\x04": "is a ZIP archive: extract the trace first",
     b"PAR1": "is a Parquet file: convert it to JSON Lines",
 }
@@ -77,7 +90,8 @@ def _open_trace(file: str, stream: BufferedReader, stack: ExitStack) -> tuple[Te
     """
     for magic, decompress in _DECOMPRESSORS.items():
         if stream.peek().startswith(magic):
-            stream = stack.enter_context(BufferedReader(decompress(stream)))
+            decompressed = stack.enter_context(decompress(stream))
+            stream = stack.enter_context(BufferedReader(decompressed))
     head = stream.peek()
     for magic, problem in _UNSUPPORTED.items():
         if head.startswith(magic):
@@ -159,7 +173,7 @@ def read_lines(
                     body = body.removeprefix(codecs.BOM_UTF8)
                 if body.strip() or len(body) > LINE_BYTES_MAX:
                     yield number, body
-    except (OSError, EOFError, UnicodeError, lzma.LZMAError, zlib.error) as error:
+    except (OSError, EOFError, ImportError, UnicodeError, lzma.LZMAError, zlib.error) as error:
         raise TraceError(
             file, number, f"cannot be read: {getattr(error, 'strerror', None) or error}"
         ) from error
