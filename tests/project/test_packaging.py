@@ -339,6 +339,12 @@ def test_package_version_matches_pyproject() -> None:
     assert pinfold.__version__ == PYPROJECT["project"]["version"]
 
 
+def test_chart_names_the_release() -> None:
+    lines = (ROOT / "deploy/helm/Chart.yaml").read_text().splitlines()
+    assert f"version: {pinfold.__version__}" in lines
+    assert f'appVersion: "{pinfold.__version__}"' in lines
+
+
 def test_extras_are_documented_and_included_in_the_all_extra() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
 
