@@ -58,7 +58,7 @@ class SharedStoreChecks:
             *last.objects,
         }
         assert list_store_page(self.fresh(), 3).page == list_store_page(store, 9).page == 1
-        assert len(list_store_page(store, 0).objects) == 5, "an older directory expects all objects"
+        assert len(list_store_page(store, 0).objects) == 5, "page 0 is the whole listing"
 
     def test_scrubbing_deletes_only_corrupt_objects(self, monkeypatch):
         """Each object is read once per scrub interval."""

@@ -1,4 +1,4 @@
-"""Real clients and servers of release 0.5 are told at once that they need an upgrade."""
+"""Real clients and servers of release 0.11 are told at once that they need an upgrade."""
 
 import json
 import subprocess
@@ -9,9 +9,9 @@ import pytest
 import pinfold
 from tests.compatibility.releases import ROOT, run_python, run_server
 
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("old", ["0.5"], indirect=True)]
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("old", ["0.11"], indirect=True)]
 ANY_PORT = "--bind=tcp://127.0.0.1:0"
-UPGRADE = "is older than release 0.11: upgrade it"
+UPGRADE = "is older than release 0.12: upgrade it"
 CLIENT = """
 import sys, pinfold
 
@@ -44,7 +44,7 @@ def read_log_until_upgrade_error(tree, folder, endpoint):
 def test_old_client_is_refused(old, tmp_path):
     with run_directory(ROOT, tmp_path) as ready:
         errors = run_python(old, "-c", CLIENT, ready["endpoint"]).splitlines()
-    assert [f"this client {UPGRADE}" in error for error in errors] == [True, True]
+    assert [UPGRADE in error for error in errors] == [True, True]
 
 
 def test_old_directory_is_refused_by_clients_and_nodes(old, tmp_path):

@@ -17,7 +17,6 @@ import pytest
 import yaml
 
 import pinfold
-from pinfold.cli import drain as drain_module
 from pinfold.cli.calls import CliConnection
 from pinfold.core import commands
 from pinfold.settings.units import parse_duration_ms
@@ -259,16 +258,18 @@ def test_drain_waits_only_while_it_advances(
         keys = [pinfold.Key("t", "m", "r", pinfold.Layout(), str(n), 1) for n in range(4)]
         holds = [cache.put_cache(key, [b"kv"], keep_pin=True).hold for key in keys]
         polls = []
-        count = drain_module._count_copies_left
+        send_query = CliConnection.send_query
 
-        def release_one_and_count(conn: CliConnection, node: Any, *_: Any) -> Any:
+        def release_one_and_poll(conn: CliConnection, query: Any, *args: Any) -> Any:
             """Each poll takes 20 s of the command's clock. The last pin is never released."""
-            polls.append(20_000)
-            if len(holds) > 1:
-                cache.unpin_cache(holds.pop())
-                wait_until(lambda: cache.status().nodes[0].copies == len(holds), "it is evicted")
-            query = commands.Await("", "", "drained", node=node, timeout_ms=1)
-            return count(conn, node, conn.send_query(query), 0)
+            if isinstance(query, commands.Await):
+                polls.append(20_000)
+                if len(holds) > 1:
+                    cache.unpin_cache(holds.pop())
+                    wait_until(
+                        lambda: cache.status().nodes[0].copies == len(holds), "it is evicted"
+                    )
+            return send_query(conn, query, *args)
 
         drain = make_cli_runner(
             capfd,
@@ -283,7 +284,7 @@ def test_drain_waits_only_while_it_advances(
             ],
         )
         with monkeypatch.context() as patch:
-            patch.setattr(drain_module, "_count_copies_left", release_one_and_count)
+            patch.setattr(CliConnection, "send_query", release_one_and_poll)
             patch.setattr("pinfold.cli.drain.monotonic_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.waits.monotonic_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.drain.STALL_POLL_MS", 300)

@@ -278,13 +278,13 @@ def test_directorys_first_records_depend_only_on_its_wall_clock() -> None:
     assert start_at(1_800_000_000) == start_at(1_800_000_000) != start_at(1_900_000_000)
 
 
-def test_directory_refuses_a_client_that_would_misread_a_run() -> None:
-    class OldClientsHost(SteppedHost):
+def test_directory_does_not_require_the_flag_by_run() -> None:
+    class LaterClientsHost(SteppedHost):
         def deliver(self, address: str, data: bytes) -> None:
             source, message = decode(data, address)
             if isinstance(message, commands.Locate):
                 data = encode(evolve(message, by_run=False), source, address)
             super().deliver(address, data)
 
-    with pytest.raises(CallFailed, match="upgrade"):
-        OldClientsHost().call(Ask(commands.Locate(Peer(""), "", (GROUP,))))
+    lookup = Ask(commands.Locate(Peer(""), "", (GROUP,)))
+    assert [each.group for each in LaterClientsHost().call(lookup).missing] == [GROUP]

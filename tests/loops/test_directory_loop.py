@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from attrs import evolve
 
 from pinfold.backends.base import StoreFenced
 from pinfold.backends.metadata.memory import Fault, MemoryStore
@@ -28,13 +27,12 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory.loop import RESTART_PAUSE_MS, TOO_OLD, ClusterIdentity, DirectoryLoop
+from pinfold.loops.directory.loop import RESTART_PAUSE_MS, ClusterIdentity, DirectoryLoop
 from pinfold.loops.logs import make_log
 from pinfold.loops.roles import ALLOWED_PREFIX, MATCHES_COUNTER, Roles
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
 from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
-from pinfold.transport.releases import RELEASE, UNNAMED_RELEASE, Release
 
 A = Peer("client/a")
 NODE = Peer("tcp://127.0.0.1:9")
@@ -212,27 +210,6 @@ def test_directory_refuses_changes_until_its_term_is_persisted() -> None:
     assert "refused" in harness.query_status().trouble
     harness.run_iteration((A, commands.OpenSession(A, "other")))
     assert harness.sent[-1].answer.refusal.reason == "NotStored"
-
-
-@pytest.mark.parametrize(
-    ("message", "release", "is_refused"),
-    [
-        (CREATE[1], UNNAMED_RELEASE, True),
-        (CREATE[1], RELEASE, False),
-        (evolve(CREATE[1], by_run=True), UNNAMED_RELEASE, False),
-        (commands.Locate(A, "l", (group_id(KEY),)), UNNAMED_RELEASE, True),
-        (commands.Locate(A, "l", ()), UNNAMED_RELEASE, False),
-    ],
-)
-def test_client_that_would_misread_a_run_is_refused(
-    message: Any, release: Release, is_refused: bool
-) -> None:
-    harness = DirectoryHarness()
-    harness.loop.find_release = lambda _: release
-    harness.run_iteration(OPEN_SESSION)
-    harness.run_iteration((A, message))
-    assert (TOO_OLD.detail in repr(harness.sent[-1])) is is_refused
-    assert ("process.dropped" in dict(harness.query_status().counters)) is is_refused
 
 
 @pytest.mark.parametrize(

@@ -117,7 +117,7 @@ def make_read(token, copy, left_ms):
 @pytest.mark.parametrize("copy", [COPIES[0], RELAYED])
 def test_queued_read_is_refused_once_its_caller_has_given_up(copy):
     node = HungNode(reads_max=1)
-    times_ms = {"running": 5_000, "late": 1_000, "waiting": 1_500, "of 0.11": 0}
+    times_ms = {"running": 5_000, "late": 1_000, "waiting": 1_500, "unlimited": 0}
     node.run(*[make_read(token, copy, left_ms) for token, left_ms in times_ms.items()], at_ms=0)
     node.run(at_ms=900)
     assert node.list_refused() == []

@@ -38,7 +38,6 @@ from pinfold.processes.directory import DirectoryProcess
 from pinfold.processes.serving import ProcessHost
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, MisuseError
-from pinfold.transport.releases import RELEASE, Release
 from tests.support.launcher import slow_clock
 
 CLIENT_A = Peer("client/a")
@@ -78,9 +77,6 @@ class FakeWire:
         self.separates_batches = True
         self._on_iteration = on_iteration
         self._batch_ended = False
-
-    def find_release(self, _client: str) -> Release:
-        return RELEASE
 
     def poll(self, timeout_ms: int, fds: Any = ()) -> list[tuple[Peer, Any]]:
         if self._batch_ended:  # ends the batch that the previous poll delivered

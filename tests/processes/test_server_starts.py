@@ -98,10 +98,6 @@ def test_node_without_a_disk_neither_marks_nor_checks_its_folder(start):
     start("node", {"node.ssd": "0"})
 
 
-def test_node_has_the_counter_that_the_previous_doctor_requires(start):
-    assert start("node", {}).counters["process.learns_standbys"] == 1
-
-
 def test_one_node_with_a_key_protects_the_records(tmp_path):
     state = Directory.blank("c1")
     values = {"directory.data": str(tmp_path)}

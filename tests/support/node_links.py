@@ -9,7 +9,7 @@ from pinfold.core.reports import Inventory, TierFill
 from tests.support.bare_node import DRAM, SSD, change_link, handle, make_context
 
 EMPTY = (TierFill(DRAM, 8), TierFill(SSD, 8))
-INVENTORY = Inventory("n1", 3, 2, 5, 1, 0, 1, (), run_slots=1, can_relay=True)
+INVENTORY = Inventory("n1", 3, 2, 5, 1, 0, 1, (), run_slots=1)
 SENDING = PartialInventory(INVENTORY, (NO_COPY, NO_COPY), frozenset())
 SEEN = orders.HeartbeatSeen(0, 2, 3, inventory=False)
 

@@ -22,7 +22,6 @@ from tests.support.node_harness import make_spec, manifest_of
 
 OMITTED_FIELDS = {
     "run_slots",
-    "can_relay",
     "client",
     "token",
     "shard",

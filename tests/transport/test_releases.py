@@ -49,33 +49,35 @@ def test_previous_and_later_releases_are_admitted(server, client, release, monke
     monkeypatch.setattr(links, "RELEASE", release)
     monkeypatch.setattr(listener, "RELEASE", release)
     client.send(server.address, make_node_stat_request())
-    poll_until(server, client, until=make_message_count_condition(1))
-    assert server.find_release("client/a") == release
+    assert len(poll_until(server, client, until=make_message_count_condition(1))) == 1
+    assert client.take_problems() == server.take_problems() == []
 
 
 @pytest.mark.parametrize("module", [links, listener], ids=["client", "server"])
-def test_older_peer_is_told_to_upgrade(server, client, module, monkeypatch):
-    monkeypatch.setattr(module, "RELEASE", TOO_OLD)
+@pytest.mark.parametrize("release", [TOO_OLD, UNNAMED_RELEASE])
+def test_older_peer_is_told_to_upgrade(server, client, module, release, monkeypatch):
+    monkeypatch.setattr(module, "RELEASE", release)
     problem = wait_for_problem(server, client)
     peer = "client/a" if module is links else server.address
     assert problem.kind == "WrongVersion"
-    assert f"{peer} (release 0.9) is older than release {OLDEST_PEER}: upgrade it" in problem.detail
+    assert f"{peer} is older than release {OLDEST_PEER}: upgrade it" in problem.detail
 
 
-def test_unknown_client_names_no_release(server):
-    assert server.find_release("client/a") == UNNAMED_RELEASE
-
-
-def test_server_that_does_not_greet_direct_sockets_is_too_old(server, client, monkeypatch):
+def test_flag_for_the_last_release_is_sent_but_not_required(server, client, monkeypatch):
     send = server._send_control_message
+    flags = []
 
-    def send_as_older_server(routing_id, control):
+    def send_as_later_server(routing_id, control):
         if isinstance(control, Welcome):
+            flags.append(control.greets_direct_sockets)
             control.greets_direct_sockets = False
         return send(routing_id, control)
 
-    monkeypatch.setattr(server, "_send_control_message", send_as_older_server)
-    assert f"older than release {OLDEST_PEER}" in wait_for_problem(server, client).detail
+    monkeypatch.setattr(server, "_send_control_message", send_as_later_server)
+    client.send(server.address, make_node_stat_request())
+    poll_until(server, client, until=make_message_count_condition(1))
+    assert flags[0]
+    assert client.take_problems() == []
 
 
 def test_older_server_learns_why_another_server_refuses_it(server, monkeypatch):
@@ -85,17 +87,16 @@ def test_older_server_learns_why_another_server_refuses_it(server, monkeypatch):
         monkeypatch.setattr(listener, "RELEASE", TOO_OLD)
         newer.send(server.address, make_node_stat_request())
         poll_until(server, newer, until=lambda _: server.counters.problems)
-    assert f"{server.address} (release 0.9) is older" in server.take_problems()[0].detail
+    assert f"{server.address} is older" in server.take_problems()[0].detail
 
 
 @pytest.mark.parametrize(
     ("sent", "is_restored"),
     [
         (Reject("", "WrongStore", "other words", is_restored=True), True),
-        (Reject("", "WrongStore", f"check the address. {reactor.RESTORED}"), True),
         (Reject("", "WrongStore", "check the address"), False),
     ],
-    ids=["field", "sentence of 0.11", "neither"],
+    ids=["restored", "another cluster"],
 )
 def test_restored_directory_is_recognized(server, client, sent, is_restored, monkeypatch):
     monkeypatch.setattr(listener, "Reject", lambda *_, **__: sent)

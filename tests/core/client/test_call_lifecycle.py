@@ -48,7 +48,7 @@ def test_release_frees_everything_that_call_uses() -> None:
     assert list_sends(ctx) == [
         (
             DIRECTORY,
-            commands.Command(CLIENT, 7, 1, 1, commands.Cancel(), knows_runs=True, by_run=True),
+            commands.Command(CLIENT, 7, 1, 1, commands.Cancel(), by_run=True),
         ),
         (NODE, requests.AbortWrite(CLIENT, "boot.1", COPY)),
     ]

@@ -77,7 +77,7 @@ def test_split_route_keeps_every_other_field():
 
 @pytest.mark.parametrize("routes", [[route_to(B, 3)], [route_to(B), route_to(C), route_to(D)]])
 def test_cold_load_takes_one_lookup_and_one_read(routes):
-    """An older directory answers by chunk."""
+    """The routes may be one for the run, or one for each chunk."""
     harness = ClientHarness()
     harness.call(1, GetChunks((UNKNOWN, B, C, D)))
     located = Located(tuple(routes), (Missing(UNKNOWN, -1, Reason.NONE),))

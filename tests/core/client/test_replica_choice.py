@@ -103,7 +103,6 @@ def test_due_refresh_is_sent_unless_the_breaker_is_open(due, open_until, is_sent
         prefix=False,
         touch=False,
         near="n1",
-        knows_runs=True,
         by_run=True,
     )
     assert ctx.sends == [Send(DIRECTORY, lookup)] * is_sent

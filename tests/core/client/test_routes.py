@@ -148,7 +148,6 @@ def test_lookups_are_batched_by_preferred_node() -> None:
                 False,
                 False,
                 near,
-                knows_runs=True,
                 by_run=True,
             ),
         )

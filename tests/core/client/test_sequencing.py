@@ -58,7 +58,7 @@ def refused(reason, **fields):
 
 
 def sent_command(body, sequence=1, low=1):
-    return DIRECTORY, Command(CLIENT, SESSION, sequence, low, body, knows_runs=True, by_run=True)
+    return DIRECTORY, Command(CLIENT, SESSION, sequence, low, body, by_run=True)
 
 
 @pytest.mark.parametrize(

@@ -69,9 +69,7 @@ def test_registration_is_retried_with_backoff() -> None:
     assert alarms == [200, 400, 800, 1_600, 3_200, 5_000, 5_000]
     assert len(world.sent_messages(Register)) == 8
     world.step(make_registered_response())
-    assert world.sent_messages(Inventory) == [
-        Inventory(N1, 1, 1, 0, 1, 0, 1, (), run_slots=1, can_relay=True)
-    ]
+    assert world.sent_messages(Inventory) == [Inventory(N1, 1, 1, 0, 1, 0, 1, (), run_slots=1)]
     assert world.ready.alarm == world.now + 1_000
 
 

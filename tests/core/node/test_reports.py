@@ -292,7 +292,6 @@ def test_identify_page_describes_verified_copies_up_to_the_size_limit(
             entries=entries,
             page=True,
             run_slots=0,
-            can_relay=False,
         ),
     )
     order = orders.Identify((C1, C5, C2, C3), page=True)
