@@ -141,6 +141,7 @@ def test_keys_cover_every_earlier_image_and_each_shape_but_no_strides():
     pixels = torch.arange(6.0).view(2, 3)
     assert list_for(pixels) == list_for(pixels.T.contiguous().T)
     variants = [pixels, pixels + 1, pixels.view(3, 2), pixels.view(torch.int32), list(pixels)]
+    variants += [[pixels, 1], [pixels, 2]]
     assert len({list_for(each)[-1] for each in variants}) == len(variants)
 
 
@@ -176,11 +177,22 @@ def test_item_from_vllms_processor_cache_is_hashed_once(monkeypatch):
 def test_request_with_media_of_unknown_content_bypasses(kind):
     import torch
 
-    feature = make_feature("a", 0, None if kind == "no tensor" else torch.ones(3))
+    feature = make_feature("a", 9, None if kind == "no tensor" else torch.ones(3))
     if kind == "address":
         feature.data["address"] = feature.data.pop("pixel_values")
     elif kind == "no item":
         feature.data = None
-    request = make_request(feature)
+    request = make_request(make_feature("readable", 0, torch.ones(3)), feature)
     request.resumable = kind == "streaming"
     assert not make_checker().examine(request).are_covered()
+
+
+def test_streaming_request_bypasses_from_its_first_image_on():
+    import torch
+
+    request = make_request()
+    request.resumable = True
+    inputs = make_checker().examine(request)
+    assert inputs.are_covered()
+    request.mm_features.append(make_feature("a", 0, torch.ones(3)))
+    assert not inputs.are_covered()
