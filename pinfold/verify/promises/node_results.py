@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pinfold.core import effects, events, requests
 from pinfold.core.ids import Reason, manifest_hash
+from pinfold.core.node.flushing import is_flush_complete
 from pinfold.core.node.state import Copy, OpKind, StorageOp
 from pinfold.core.reports import Condition
 from pinfold.verify.promises.node_step import (
@@ -219,7 +220,8 @@ def check_withheld_capacity_is_tried_again(step: NodeStep) -> None:
     """CAP-1: without I/O, withheld slots return exactly with a periodic inventory or a flush."""
     link = step.old_link
     starts_flush = type(step.event) is events.EndAsked and step.before.flush_queue is None
-    retries_flush = type(step.event) is events.FlushRetryDue and not step.after.shortfall
+    has_flush_ended = step.before.flush_queue is not None and is_flush_complete(step.before)
+    retries_flush = type(step.event) is events.FlushRetryDue and has_flush_ended
     starts_inventory = (
         step.is_tick and link.registered and not link.sending and link.inventory_at <= step.now
     )
