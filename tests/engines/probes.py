@@ -157,7 +157,10 @@ def scale_norm(engine, factor):
 
 
 def scale_rotary_table(engine, factor):
-    _get_worker(engine).get_model().model.layers[0].self_attn.rotary_emb.cos_sin_cache *= factor
+    """vLLM 0.36 runs Llama on its transformers backend, which has only the frequencies."""
+    buffers = _get_worker(engine).get_model().named_buffers()
+    [table] = [each for name, each in buffers if name.endswith((".cos_sin_cache", ".inv_freq"))]
+    table.data *= factor
 
 
 def scale_by_hook(engine, factor):

@@ -34,6 +34,7 @@ VLLM = [
     "test_vllm_guards.py",
     "test_vllm_internals.py",
     "test_vllm_lora.py",
+    "test_vllm_media.py",
     "test_vllm_partial_failures.py",
     "test_vllm_queue.py",
     "test_vllm_races.py",
