@@ -25,6 +25,9 @@ FORWARDS: Final = ("forward", "_forward_method")
 """The attributes through which a layer computes. The second is that of the engines' operations."""
 SAMPLE_BYTES: Final = 1_024
 TABLE_NAMES: Final = ("cos_sin_cache", "inv_freq")
+"""The endings of the rotary tables' names. transformers prefixes the kind of layer, if several."""
+GROWING_ROPE_TYPES: Final = frozenset({"dynamic", "longrope"})
+"""With these, transformers recomputes a table for the length of each input."""
 
 
 def list_model_packages(models: Iterable[Any]) -> frozenset[str]:
@@ -78,17 +81,27 @@ def checksum_rotary_tables(models: Iterable[Any], dtype: Any, device: Any) -> di
     """
     checksums = {}
     for number, model in enumerate(models):
-        for name, table in model.named_buffers():
-            owner, _, field = name.rpartition(".")
-            if field in TABLE_NAMES and not table.is_meta and _is_fixed(model.get_submodule(owner)):
+        for owner, module in model.named_modules():
+            for name, table in _find_fixed_tables(module).items():
                 [checksum] = compute_tensor_checksums([table.to(device, dtype).contiguous()])
-                checksums[f"{number}.{name}"] = checksum
+                checksums[f"{number}.{owner}.{name}"] = checksum
     return checksums
 
 
-def _is_fixed(module: Any) -> bool:
-    """With these types, transformers recomputes a table for the length of each input."""
-    return vars(module).get("rope_type") not in ("dynamic", "longrope")
+def _find_fixed_tables(module: Any) -> dict[str, Any]:
+    """Return those of a layer's own rotary tables that only a program would change."""
+    tables = {
+        name: table
+        for name, table in module._buffers.items()
+        if name.endswith(TABLE_NAMES) and table is not None and not table.is_meta
+    }
+    return tables if tables and not _has_growing_table(module) else {}
+
+
+def _has_growing_table(module: Any) -> bool:
+    rope_type = vars(module).get("rope_type")
+    rope_types = rope_type.values() if isinstance(rope_type, dict) else [rope_type]
+    return not GROWING_ROPE_TYPES.isdisjoint(rope_types)
 
 
 def sample_weights(models: Iterable[Any]) -> bytes:
@@ -105,7 +118,7 @@ def _list_sampled_tensors(models: Iterable[Any]) -> Iterator[Any]:
     seen = set[int]()
     for model in models:
         for module in model.modules():
-            for each in (*module._parameters.values(), module._buffers.get("cos_sin_cache")):
+            for each in (*module._parameters.values(), *_find_fixed_tables(module).values()):
                 if each is None or id(each) in seen:
                     continue
                 seen.add(id(each))
