@@ -57,7 +57,7 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
         llm.ask(show("red", uuid="photo-1"))
         llm.ask(make_prompt(1))
     with connect(cluster.endpoint) as cache:
-        assert sum(list_run_lengths(cache)) == 2 + (not is_counted)
+        assert sum(list_run_lengths(cache)) == (2 if is_counted else 4)
     with start_engine(image_model, cluster.endpoint, extra, **IMAGES | flags) as llm:
         blue = llm.ask(show("blue"))
         named = llm.ask(show("blue", uuid="photo-1"))
@@ -66,18 +66,21 @@ def test_images_are_shared_only_if_hashed_by_content(cluster, image_model, extra
         again = llm.ask(show("red"))
         assert (again["cached"], again["tokens"]) == (0 if is_counted else 256, red["tokens"])
         assert llm.check(make_prompt(1)) == 512
-        reason = "--mm-processor-cache-gb 0" if is_counted else "names by a UUID"
-        assert llm.read_log().count(reason) == 1
+        assert llm.read_log().count("pinfold: not caching") == is_counted
+        assert llm.read_log().count("--mm-processor-cache-gb 0") == is_counted
 
 
 @SLOW
-def test_secondary_tier_refuses_images_that_are_named_by_a_counter(cluster, image_model):
+def test_secondary_tier_bypasses_images_that_are_named_by_a_counter(cluster, image_model):
     config = make_tier_config(
         type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
     )
-    refusal = pytest.raises(AssertionError, match=r"pinfold: .* --mm-processor-cache-gb 0")
-    with refusal, start_engine(image_model, "", kv_transfer_config=config, **IMAGES | COUNTED):
-        pass
+    with start_engine(image_model, "", kv_transfer_config=config, **IMAGES | COUNTED) as llm:
+        llm.ask(show("red"))
+        llm.ask(make_prompt(1))
+        assert llm.read_log().count("--mm-processor-cache-gb 0") == 1
+    with connect(cluster.endpoint) as cache:
+        assert list_run_lengths(cache) == [600 // 32], "only the blocks of the text"
 
 
 @pytest.mark.parametrize(
