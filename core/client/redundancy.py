@@ -25,6 +25,7 @@ from pinfold.core.client.state import CallRecord
 from pinfold.core.commands import Replicate
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import COPIES_MAX, NodeName
+from pinfold.core.waits import WaitCondition, WaitOutcome
 
 TEMPORARY_REASONS: Final = frozenset({"NoSpace", "MoveInProgress"})
 FAILURE_DETAILS: Final = {
@@ -71,13 +72,13 @@ def on_completion(
     elif isinstance(answer, answers.ReplicaAccepted) and answer.enough:
         finish_call(ctx, ctx.update_call(record, hold=None), stored)
     elif isinstance(answer, answers.ReplicaAccepted):
-        long_poll_for_copy_condition(ctx, record, "readable", answer.group, answer.copy)
+        long_poll_for_copy_condition(ctx, record, WaitCondition.READABLE, answer.group, answer.copy)
     elif isinstance(answer, answers.Awaited):
         # A node above its high watermark may evict each new replica at once, so pace the surplus.
-        if answer.outcome == "gone" or record.attempt >= COPIES_MAX:
+        if answer.outcome == WaitOutcome.GONE or record.attempt >= COPIES_MAX:
             pause_call(ctx, record)
         else:
-            attempt = record.attempt + (answer.outcome == "readable")
+            attempt = record.attempt + (answer.outcome == WaitOutcome.READABLE)
             request_replica(ctx, ctx.update_call(record, attempt=attempt))
     else:
         refusal = extract_refusal(answer)

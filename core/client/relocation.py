@@ -24,6 +24,7 @@ from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.state import CallRecord
 from pinfold.core.commands import Evict, Replicate
 from pinfold.core.ids import NodeName
+from pinfold.core.waits import WaitCondition, WaitOutcome
 
 TRANSFER_MS: Final = 2_000
 """The longest time that the replica may take."""
@@ -58,13 +59,13 @@ def advance_relocation(ctx: StepContext, record: CallRecord, completion: Complet
     route = record.route
     assert route is not None
     outcome = answer.outcome if isinstance(answer, answers.Awaited) else ""
-    if isinstance(answer, answers.ReplicaAccepted) or outcome == "timeout":
+    if isinstance(answer, answers.ReplicaAccepted) or outcome == WaitOutcome.TIMEOUT:
         copy = (completion.message if outcome else completion.answer).copy
-        long_poll_for_copy_condition(ctx, record, "readable", route.group, copy)
+        long_poll_for_copy_condition(ctx, record, WaitCondition.READABLE, route.group, copy)
     elif _must_keep_group(answer):
         record.waits = TRIES_MAX
         return True
-    elif outcome == "gone":
+    elif outcome == WaitOutcome.GONE:
         # The epoch protects a group that another put has written again in the meantime.
         record.unsure = True
         eviction = Evict(route.group, route.epoch, for_rewrite=True)

@@ -15,6 +15,7 @@ from pinfold.core.client.holds import release_holds_and_writes_of_ended_call
 from pinfold.core.client.rpc import Completion, StepContext
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
+from pinfold.core.waits import WaitCondition
 
 
 def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
@@ -48,7 +49,7 @@ def _await_end_of_write(
     ctx: StepContext, record: CallRecord, write: answers.Created | answers.Joined, refusal: Refusal
 ) -> None:
     ctx.update_call(record, step="reserve", put_off=refusal)
-    long_poll_for_copy_condition(ctx, record, "readable", write.group, write.copy)
+    long_poll_for_copy_condition(ctx, record, WaitCondition.READABLE, write.group, write.copy)
 
 
 def _retry_or_fail(ctx: StepContext, record: CallRecord, refusal: Refusal) -> None:

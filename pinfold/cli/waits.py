@@ -14,6 +14,7 @@ from pinfold.cli.common import (
 from pinfold.core import answers, commands
 from pinfold.core.client.calls import Failed
 from pinfold.core.errors import Refusal
+from pinfold.core.waits import WaitOutcome
 from pinfold.loops.client.future import CallFailed
 from pinfold.system.clock import monotonic_ms
 
@@ -91,7 +92,7 @@ def wait_with_progress(
             query.left_ms = max(1, deadline_ms - monotonic_ms())
         try:
             awaited: answers.Awaited = conn.send_query(query, step_ms)
-            if awaited.outcome != "timeout":
+            if awaited.outcome != WaitOutcome.TIMEOUT:
                 return awaited
             answered_ms = monotonic_ms()
             message = format_progress(awaited)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final
 
 from pinfold.core.answers import GroupLine, Listed, MoveAccepted
@@ -44,6 +45,25 @@ EXPECTED_MOVE_REFUSALS: Final = frozenset(
 """Additional refusals that a move may get from concurrent reads, moves and evictions."""
 
 
+class MoverAction(Enum):
+    REPLICATE = auto()
+    """A move instead, if the target is a shared store."""
+    MOVE_WITH_SHORT_DEADLINE = auto()
+    MOVE_AND_CANCEL = auto()
+    MOVE = auto()
+
+
+ACTION_WEIGHTS: Final = {
+    MoverAction.REPLICATE: 1,
+    MoverAction.MOVE_WITH_SHORT_DEADLINE: 2,
+    MoverAction.MOVE_AND_CANCEL: 2,
+    MoverAction.MOVE: 5,
+}
+_WEIGHTED_ACTIONS: Final = [
+    action for action, weight in ACTION_WEIGHTS.items() for _ in range(weight)
+]
+
+
 class Mover(ReplayingClient):
     """A client that moves or replicates random groups."""
 
@@ -63,16 +83,18 @@ class Mover(ReplayingClient):
             return
         targets = [location for location in self.locations if location != line.node]
         target = self.rng.choose(targets)
-        kind = self.rng.random_below(10)
-        if kind == 0 and target in self.nodes:
+        action = self.rng.choose(_WEIGHTED_ACTIONS)
+        if action is MoverAction.REPLICATE and target in self.nodes:
             self._call("replicate", Do(Replicate(line.group, target)))
             return
-        deadline_ms = self.rng.random_between(1, 20) if kind in (1, 2) else 0
+        has_deadline = action is MoverAction.MOVE_WITH_SHORT_DEADLINE
+        deadline_ms = self.rng.random_between(1, 20) if has_deadline else 0
         outcome = self._call(
             "move", Do(Move(line.group, target, deadline_ms=deadline_ms, cause=Cause.BALANCE))
         )
-        if kind in (3, 4) and isinstance(outcome.value, MoveAccepted) and not outcome.value.done:
-            self._call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
+        if action is MoverAction.MOVE_AND_CANCEL:
+            if isinstance(outcome.value, MoveAccepted) and not outcome.value.done:
+                self._call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
 
     def _find_movable_group(self) -> GroupLine | None:
         """Return a random unpinned group that is not in transition, or None if none is found."""

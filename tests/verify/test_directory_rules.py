@@ -13,6 +13,7 @@ from pinfold.core.effects import GROUPS, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, REMOTE, REPLICA, WRITING, Reason, Tier
 from pinfold.core.node import Node
+from pinfold.core.waits import WaitCondition
 from pinfold.verify.checker.quiescence import find_needed_store_repair, node_needs_repair
 from pinfold.verify.promises import (
     admission,
@@ -102,7 +103,9 @@ REFUSED = answers.Refused(Refusal("NodeNotReady"))
 def wait(want="drained", *, left_ms=1_000):
     def edit(state):
         due = state.meta.clock_ms + left_ms
-        state.waits.waiters[CLIENT, "wait"] = Waiter(CLIENT, "wait", want, b"", NO_COPY, N3, due)
+        state.waits.waiters[CLIENT, "wait"] = Waiter(
+            CLIENT, "wait", WaitCondition(want), b"", NO_COPY, N3, due
+        )
 
     return edit
 

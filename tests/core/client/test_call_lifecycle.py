@@ -12,6 +12,7 @@ from pinfold.core.client.sequencing import queue_command
 from pinfold.core.client.state import CallRecord, Degradation, Timer
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Reason, State, why_unreadable
+from pinfold.core.waits import WaitCondition
 from tests.support.client_harness import CLIENT, COPY, DIRECTORY, NODE
 from tests.support.client_step import (
     GROUP,
@@ -148,8 +149,11 @@ def test_pause_lasts_for_backoff_or_requested_time(after_ms, until) -> None:
 def test_long_poll_ends_by_deadline(left_ms, slice_ms) -> None:
     ctx = make_context()
     record = add_call(ctx, PUT, deadline=NOW + left_ms)
-    call_lifecycle.long_poll_for_copy_condition(ctx, record, "x", GROUP, COPY, node="n1", slices=2)
-    assert list_sends(ctx) == [(DIRECTORY, make_await("x", COPY, node="n1", timeout_ms=slice_ms))]
+    want = WaitCondition.SETTLED
+    call_lifecycle.long_poll_for_copy_condition(ctx, record, want, GROUP, COPY, node="n1", slices=2)
+    assert list_sends(ctx) == [
+        (DIRECTORY, make_await("settled", COPY, node="n1", timeout_ms=slice_ms))
+    ]
     timer = ctx.state.exchanges[record.promise].timer
     assert timer == Timer(NOW + 250 + slice_ms, 1, True)
 

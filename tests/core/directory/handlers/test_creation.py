@@ -29,6 +29,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.limits import TenantLimits
 from pinfold.core.reports import Part, Sealed
+from pinfold.core.waits import WaitCondition
 from tests.support.bare_directory import NOW
 from tests.support.directory_harness import (
     BLOCK,
@@ -533,7 +534,7 @@ def test_put_reserves_a_copy_a_hold_and_a_waiter(write_ms: int, lasts_ms: int) -
     assert (d.state.usage.last_placed, d.state.holds[hold].request) == (N2, "r")
     assert d.execute(Create(A, promise="j")) == Joined(A.group, copy, revision)
     assert list(d.state.waits.waiters.values()) == [
-        Waiter(CLIENT, token, "readable", A.group, copy, ANY, at)
+        Waiter(CLIENT, token, WaitCondition.READABLE, A.group, copy, ANY, at)
         for token, at in (("p", due), ("j", NOW + 90))
     ]
 

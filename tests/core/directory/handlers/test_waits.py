@@ -12,6 +12,7 @@ from pinfold.core.commands import Await
 from pinfold.core.directory.handlers import queries
 from pinfold.core.directory.state import Purged, Waiter
 from pinfold.core.ids import FREEING, NO_COPY, RETIRING, CopyId, GroupId, NodeName, Reason, State
+from pinfold.core.waits import WaitCondition
 from tests.support.bare_directory import NOW
 from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, DirectoryHarness, group_id_of
 from tests.support.staged_directory import StagedDirectory, summarize
@@ -123,7 +124,7 @@ def test_repeated_await_replaces_its_waiter() -> None:
     assert (list(d.state.waits.waiters_on), d.state.alarm_at) == ([N1], NOW + 50)
     queries.handle_await(ctx, Await(CLIENT, "q", "gone", a, timeout_ms=1))
     assert d.state.waits.waiters == {
-        (CLIENT, "q"): Waiter(CLIENT, "q", "gone", a, NO_COPY, NodeName(""), NOW + 1)
+        (CLIENT, "q"): Waiter(CLIENT, "q", WaitCondition.GONE, a, NO_COPY, NodeName(""), NOW + 1)
     }
     assert (d.state.waits.waiters_on, ctx.reply) == ({a: {(CLIENT, "q"): None}}, [])
 

@@ -243,7 +243,7 @@ def test_awaited_load_leaves_the_prefetch_queues(near: NodeName, key: NodeName) 
     prefetch.request_load(d.context(), a, N1)
     prefetch.request_load(d.context(), a, near)
     assert list_queues(d) == {(True, N1): "b", (False, N1): "a", (False, key): "a"}
-    assert (prefetch.get_load_outcome(d.state, a, near), d.state.alarm_at) == ("", NOW)
+    assert (prefetch.get_load_outcome(d.state, a, near), d.state.alarm_at) == (None, NOW)
 
 
 def test_load_outcome_follows_the_replica() -> None:
@@ -254,7 +254,7 @@ def test_load_outcome_follows_the_replica() -> None:
     for group in (a, local):
         prefetch.request_load(d.context(), group, N2)
     assert (d.state.loader.prefetches, d.state.alarm_at) == ({}, NO_ALARM)
-    assert prefetch.get_load_outcome(d.state, a, N2) == ""
+    assert prefetch.get_load_outcome(d.state, a, N2) is None
     d.fail(N2, Part.STORE, STORE, unreadable=True)
     assert prefetch.get_load_outcome(d.state, a, N2) == "failed"
     d.report_copy_done(d.state.copies[a][1].id)
