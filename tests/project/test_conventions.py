@@ -64,7 +64,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "transitions": {"pinfold"},
     "triton": {"backends", "pinfold"},
     "vllm": {"pinfold"},
-    "cryptography": {"transport"},
+    "cryptography": {"transport", "pinfold"},
     "xxhash": {"backends"},
     "zlib_ng": {"backends"},
     "zmq": {"transport"},
