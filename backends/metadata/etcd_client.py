@@ -65,6 +65,8 @@ _SCHEMA: Final = {
     "Operation": "2 Put put, 3 Range delete",
     "Txn": "1 *Compare compare, 2 *Operation success",
     "TxnReply": "1 Header header, 2 bool succeeded",
+    "DeleteRange": "1 bytes key",
+    "DeleteRangeReply": "",
     "Compact": "1 int64 revision",
     "CompactReply": "",
     "Status": "",
@@ -75,6 +77,7 @@ _SCHEMA: Final = {
 _SERVICES: Final = {
     "Range": "KV",
     "Txn": "KV",
+    "DeleteRange": "KV",
     "Compact": "KV",
     "Status": "Maintenance",
     "Authenticate": "Auth",
@@ -168,7 +171,8 @@ class EtcdClient:
         """The revision of the store's identity, and the highest term and commit number seen."""
         self.identity = b""
         self._user = user
-        self._token = ""
+        self._token: str | None = None
+        """None until the login, and "" while etcd's authentication is off."""
         self._member = self._revision = 0
         self._tls_files = [
             CredentialFile(file, log, is_pem=True) if file else None
@@ -201,13 +205,13 @@ class EtcdClient:
 
         After StoreUnreachable, the request may still take effect.
         """
-        if self._user and not self._token and method != "Authenticate":
+        if self._user and self._token is None and method != "Authenticate":
             password = self._get_password()
             self._token = self.call_once(
                 "Authenticate", 3 * timeout_s, name=self._user, password=password
             ).token
         member = self._member
-        token = self._token
+        token = None if method == "Authenticate" else self._token
         channel = self._channels[member]
         # With `hasleader`, a member that is cut off from the quorum fails at once.
         metadata = (("hasleader", "true"), ("token", token))[: 2 if token else 1]
@@ -231,18 +235,24 @@ class EtcdClient:
             )
         if code == "OUT_OF_RANGE":
             raise ScanInterrupted(f"etcd no longer has the revision being read: {detail}")
-        if token and (
+        if method == "Authenticate" and "authentication is not enabled" in detail:
+            # So a directory can get its login before etcd demands it. It checks etcd by itself.
+            return _MESSAGE_CLASSES["AuthenticateReply"]()
+        is_denied = code == "PERMISSION_DENIED" or re.search(
+            "etcdserver: (authentication|user name|permission)", detail
+        )
+        if token == "" and is_denied:
+            self._token = None  # its authentication has been enabled
+        elif token and (
             code == "UNAUTHENTICATED"
             or "revision of auth store" in detail
             or "revision in header is old" in detail  # the same, before etcd 3.4.19 and 3.5.2
             or "user name is empty" in detail
         ):
-            self._token = ""
+            self._token = None
         elif method == "Authenticate" and self._is_password_outdated(fields["password"]):
             detail += "; the password is being renewed"
-        elif code == "PERMISSION_DENIED" or re.search(
-            "etcdserver: (authentication|user name|permission)", detail
-        ):
+        elif is_denied:
             raise StoreDenied(
                 f"access to {self.name} was denied ({detail}): check etcd.user, its password and "
                 "its role"
@@ -306,6 +316,10 @@ class EtcdClient:
             success=operations,
         )
         return int(reply.header.revision) if reply.succeeded else 0
+
+    def delete_once(self, key: bytes, timeout_s: float) -> None:
+        """Delete a key, in one attempt at one member."""
+        self.call_once("DeleteRange", timeout_s, key=self._prefix + key)
 
     def make_revision_condition(self, key: bytes, revision: int) -> Operation:
         """Build the condition that `key` was last modified at `revision` (0: is absent)."""

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from pinfold.processes.etcd_certificate import EtcdCertificate
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import ConfigError
 
@@ -17,11 +18,12 @@ must start it in a separate process group.
 
 
 def build_member_commands(
-    data: Path, count: int, quota_bytes: int
+    data: Path, count: int, quota_bytes: int, certificate: EtcdCertificate | None = None
 ) -> dict[str, tuple[int, tuple[str, ...]]]:
     """Return the client port and command line of each etcd member, by name.
 
     The ports are saved in `data`, because etcd remembers its peers' addresses across restarts.
+    Without a `certificate`, the members admit every user of this host.
     """
     program = shutil.which("etcd")
     file = data / "etcd-ports.json"
@@ -38,7 +40,7 @@ def build_member_commands(
             encoding="utf-8",
         )
     ports = json.loads(file.read_text(encoding="utf-8"))
-    url = "http://127.0.0.1:{}".format
+    url = ("https://127.0.0.1:{}" if certificate else "http://127.0.0.1:{}").format
     cluster = ",".join(f"{name}={url(peer_port)}" for name, (_, peer_port) in ports.items())
     return {
         name: (
@@ -57,7 +59,19 @@ def build_member_commands(
                 "--pre-vote",
                 "--logger=zap",
                 "--log-level=warn",
+                *(_list_tls_flags(certificate) if certificate else ()),
             ),
         )
         for name, (client_port, peer_port) in ports.items()
     }
+
+
+def _list_tls_flags(certificate: EtcdCertificate) -> list[str]:
+    """Return the flags that require the certificate on the client port and on the peer port."""
+    options = (
+        f"cert-file={certificate.cert_file}",
+        f"key-file={certificate.key_file}",
+        f"trusted-ca-file={certificate.cert_file}",
+        "client-cert-auth",
+    )
+    return [f"--{port}{option}" for port in ("", "peer-") for option in options]

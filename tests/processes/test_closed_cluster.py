@@ -12,6 +12,7 @@ from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.cli.doctor.etcd import probe_etcd
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import load
+from tests.support.etcd_server import ON_OPEN_ETCD
 from tests.support.live_folders import read_files
 from tests.support.other_user import NEEDS_ROOT, OTHER_USER, read_secret_as
 from tests.support.processes import PINFOLD, make_cli_runner
@@ -207,7 +208,7 @@ def test_site_refuses_a_remote_etcd_without_credentials(cli, tmp_path):
 
 def test_store_with_an_allowlist_needs_a_key(cli, etcd, tmp_path):
     flags = f"--endpoints=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}"
-    cli("site", "site", *flags)
+    cli("site", "site", *flags, ON_OPEN_ETCD)
     with Site(tmp_path / "site") as site:
         stop(site.start("directory"))
     client = etcd.client("/pinfold")
@@ -241,7 +242,7 @@ def test_open_etcd_fails_only_a_cluster_with_keys(etcd):
         ({}, False),
         (keys, True),
         (keys | consent, False),
-        (keys | local, False),
+        (keys | local, True),
     ):
         probed = probe_etcd(load(values | more).settings)
         assert probed.members[0].accepts_anonymous_writes
@@ -262,7 +263,8 @@ def test_doctor_tries_an_anonymous_write(cli, etcd, tmp_path):
     remote = etcd.urls[0].replace("127.0.0.1", "0.0.0.0")
     before = etcd.client("/pinfold").read_prefix_snapshot(b"").revision
 
-    assert find_verdicts(etcd.urls[0], keys) == ["warn"]
+    assert find_verdicts(etcd.urls[0]) == ["warn"]
+    assert find_verdicts(etcd.urls[0], keys) == ["fail"]
     assert find_verdicts(remote, keys) == ["fail"]
     assert find_verdicts(remote, keys, "--set=etcd.allow_anonymous=true") == ["warn"]
     assert etcd.client("/pinfold").read_prefix_snapshot(b"").revision == before

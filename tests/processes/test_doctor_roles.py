@@ -48,6 +48,7 @@ def test_each_host_gets_the_checks_of_its_role(tmp_path, capfd, monkeypatch):
             "--store=cold=.,1MiB",
             "--etcd",
             etcd.urls[0],
+            *(f"--set=etcd.{name}={value}" for name, value in etcd.enable_login(tmp_path).items()),
         )
         for host, names in FILES.items():
             (tmp_path / host).mkdir()

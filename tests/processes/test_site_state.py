@@ -23,7 +23,7 @@ from pinfold.processes.site import derive_directory_settings
 from pinfold.processes.site_limits import merge_limits
 from pinfold.settings.keys import read_key
 from pinfold.settings.stores import open_shared_store
-from tests.support.etcd_server import NEEDS_ETCD
+from tests.support.etcd_server import NEEDS_ETCD, ON_OPEN_ETCD
 from tests.support.kube import needs_programs
 from tests.support.live_folders import read_files
 from tests.support.processes import PINFOLD, SHORT_INTERVALS, make_cli_runner
@@ -40,7 +40,7 @@ def cli(capfd):
 
 @pytest.fixture
 def on_etcd(etcd, tmp_path):
-    return "--etcd", etcd.urls[0], "--set", f"etcd.prefix=/{tmp_path.name}"
+    return "--etcd", etcd.urls[0], ON_OPEN_ETCD, "--set", f"etcd.prefix=/{tmp_path.name}"
 
 
 def make_endpoints(cells):

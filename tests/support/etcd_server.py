@@ -15,6 +15,8 @@ NEEDS_ETCD = [
     pytest.mark.processes,
     pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd: apt install etcd-server"),
 ]
+ON_OPEN_ETCD = "--set=etcd.allow_anonymous=true"
+"""Lets a directory with an access key start on an `EtcdServer` without a login."""
 
 
 class EtcdServer:
@@ -75,13 +77,18 @@ class EtcdServer:
 
     def enable_login(self, folder):
         """Create the documented role, and return the client options of its user."""
+        login = self.create_login(folder)
+        self.run_etcdctl("auth", "enable")
+        return login
+
+    def create_login(self, folder):
+        """Like `enable_login`, but leave etcd's authentication off."""
         for command in (
             "user add root:r",
             "user add app:secret",
             "role add app",
             "role grant-permission app --prefix readwrite /pinfold/",
             "user grant-role app app",
-            "auth enable",
         ):
             self.run_etcdctl(*command.split())
         (folder / "password").write_text("secret\n")

@@ -53,6 +53,8 @@ class ClusterLogs:
         if cluster.config.settings.node.tenant:
             self.expected.add("node.tenant dedicates")  # advice about the test's own setting
         self._cluster = cluster
+        if cluster.options.keys and cluster.options.etcd_members:
+            self.expected.add("etcd.allow_anonymous is on")  # the test kit's etcd is open
         # A cluster on a used data folder appends to its predecessor's logs.
         self._offsets = {path: path.stat().st_size for path in self._list_files()}
 

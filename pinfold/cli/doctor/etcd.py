@@ -11,14 +11,19 @@ from pinfold.backends.base import StoreDenied, StoreError, StoreMissing
 from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
-from pinfold.settings.etcd import ETCD_DENIALS, connect_etcd, is_etcd_remote, open_etcd_store
+from pinfold.settings.etcd import (
+    ETCD_DENIALS,
+    ask_for_anonymous_write,
+    connect_etcd,
+    expects_closed_etcd,
+    open_etcd_store,
+)
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd_client import EtcdClient
 
 QUOTA_SHARE_MAX: Final = 0.8
-PROBE_KEY: Final = b"k/probe"
 
 
 @frozen
@@ -52,10 +57,12 @@ class ProbedEtcd:
     store: ProbedEtcdStore | None
     """None if no member responds."""
     is_openness_refused: bool = False
-    """Whether an open etcd would give the network an admin key, without the operator's consent."""
+    """Whether a directory with these settings does not start on an open etcd."""
 
 
 def probe_etcd(settings: Settings) -> ProbedEtcd:
+    from pinfold.backends.metadata.etcd_anonymous import AnonymousWrite
+
     members: list[ProbedMember | ProbeFailure] = []
     working = None
     with ExitStack() as stack:
@@ -66,30 +73,14 @@ def probe_etcd(settings: Settings) -> ProbedEtcd:
                 etcd.retry_period_s = 0.5
                 etcd.read_prefix_snapshot(b"c/id")
                 member = _probe_member(etcd, settings.etcd.quota_bytes)
-                is_open = _accepts_anonymous_writes(evolve(settings, etcd=only_this))
+                is_open = ask_for_anonymous_write(settings, endpoint) is AnonymousWrite.ACCEPTED
                 members.append(evolve(member, accepts_anonymous_writes=is_open))
                 working = etcd
             except (WorldError, ConfigError) as error:
                 members.append(ProbeFailure(str(error)))
         store = _probe_store(settings, working) if working else None
-    is_refused = (
-        settings.keys.file and is_etcd_remote(settings) and not settings.etcd.allow_anonymous
-    )
-    return ProbedEtcd(tuple(members), store, bool(is_refused))
-
-
-def _accepts_anonymous_writes(settings: Settings) -> bool:
-    """Try a write without credentials. Configured ones do not prove that etcd requires them."""
-    anonymous = evolve(settings.etcd, user="", password_file="", cert_file="", key_file="")
-    with closing(connect_etcd(evolve(settings, etcd=anonymous))) as etcd:
-        etcd.retry_period_s = 0.5
-        # etcd checks the permission for a put also if its condition is false, as this one is.
-        never = etcd.make_revision_condition(PROBE_KEY, -1)
-        try:
-            etcd.run_transaction([never], [etcd.make_put(PROBE_KEY, b"")])
-        except StoreError:
-            return False
-    return True
+    is_refused = expects_closed_etcd(settings) and not settings.etcd.allow_anonymous
+    return ProbedEtcd(tuple(members), store, is_refused)
 
 
 def _probe_member(etcd: EtcdClient, default_quota: int) -> ProbedMember:

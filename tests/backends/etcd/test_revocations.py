@@ -72,7 +72,7 @@ def test_token_that_an_old_etcd_calls_outdated_is_dropped(etcd, monkeypatch):
     monkeypatch.setitem(etcd._channels[etcd._member].stubs, "Txn", refuse)
     with pytest.raises(StoreError, match="header is old"):
         etcd.call_once("Txn", 1)
-    assert etcd._token == ""
+    assert etcd._token is None
 
 
 def test_store_of_another_owner_is_refused(etcd):
