@@ -16,6 +16,8 @@ TESTS_BY_REASON = {
         "tests/processes/test_closed_cluster.py::test_store_with_only_revoked_keys_needs_a_key",
         "tests/processes/test_closed_cluster.py::test_open_etcd_fails_only_a_cluster_with_keys",
         "tests/processes/test_key_lists.py",
+        "tests/processes/test_retired_key.py::test_standby_with_the_key_fails_the_command",
+        "tests/processes/test_upgrade_status.py::test_releases_cover_nodes_and_unlisted_standbys",
         "tests/processes/test_closed_cluster.py::test_doctor_tries_an_anonymous_write",
         "tests/processes/test_closed_cluster.py::test_status_shows_that_an_anonymous_etcd_is_allowed",
         "tests/processes/test_revocation.py::test_revoked_key_outlasts_older_files_and_a_failover",

@@ -11,13 +11,16 @@ The directory reads the allowlist from a file and its nodes poll the directory, 
 maintained in one place. A node that cannot reach its directory keeps the last list it received.
 ZeroMQ checks a key only when a connection opens, so the transport itself closes the connections of
 a revoked key.
+
+A node trusts the directory keys in its configured addresses, until a directory retires them. A key
+can retire only those that are listed before it, so a leaked old key cannot retire its successor.
 """
 
 from __future__ import annotations
 
 import os
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final
 
@@ -33,6 +36,8 @@ DIRECTORY: Final = "directory"
 
 A node grants this role only to a key that appears in one of its configured directory addresses.
 """
+
+NO_ALLOWLIST: Final = "keys cannot be checked until the directory has sent the allowlist"
 
 
 def encode_key(raw: bytes) -> str:
@@ -86,7 +91,8 @@ class Allowlist:
 
     `read` is a function that returns the list if it has changed, and otherwise None. A node has no
     such function, and requests the list from the first of its `directories`. A directory passes
-    its `own_key`, with which a key command on its host confirms a revocation.
+    its `own_key`, with which a key command on its host confirms a revocation, and
+    `get_revoked`, which returns the keys that are revoked for good.
     """
 
     def __init__(
@@ -94,8 +100,10 @@ class Allowlist:
         read: Callable[[], Mapping[str, str] | None] | None = None,
         directories: Sequence[str] = (),
         own_key: str = "",
+        get_revoked: Callable[[], Container[str]] = tuple,
     ) -> None:
         self._read = read
+        self._get_revoked = get_revoked
         self._directory_roles = {public_key_of(directory): DIRECTORY for directory in directories}
         if own_key:
             self._directory_roles[own_key] = DIRECTORY
@@ -125,6 +133,24 @@ class Allowlist:
         self.entries = tuple(sorted(roles.items()))
         self.roles = dict(self.entries) | self._directory_roles
         return True
+
+    def list_earlier_keys(self) -> tuple[str, ...]:
+        """Return the trusted directory keys that are listed before that of `upstream`."""
+        keys = tuple(self._directory_roles)
+        current = public_key_of(self.upstream or "")
+        return keys[: keys.index(current)] if current in keys else ()
+
+    def select_revoked(self, keys: Iterable[str]) -> tuple[str, ...]:
+        revoked = self._get_revoked()
+        return tuple([key for key in keys if key in revoked])
+
+    def retire_directory_keys(self, keys: Container[str]) -> bool:
+        """Stop trusting those of `keys` that `upstream` may retire. Return whether any were."""
+        retired = [key for key in self.list_earlier_keys() if key in keys]
+        for key in retired:
+            del self._directory_roles[key]
+            del self.roles[key]
+        return bool(retired)
 
     def is_server(self, peer: str) -> bool:
         return self.role_of(peer).partition(":")[0] in (DIRECTORY, "node")

@@ -17,25 +17,25 @@ REMEDY: Final = (
     "use access keys (`pinfold up --keys` or `pinfold site`), or open the servers to anyone "
     "with --set keys.allow_unauthenticated=true"
 )
-_ROOT: Final = 0
+ROOT: Final = 0
 _USER_IDS: Final = 2**32 - 1
 _DEFAULT_OVERFLOW_USER: Final = 65_534
 
 
-def _find_overflow_user() -> int | None:
+def find_overflow_user() -> int | None:
     """Return the ID under which all users outside this user namespace appear, if there are any."""
     try:
-        ranges = Path("/proc/self/uid_map").read_text("ascii").splitlines()
+        ranges = Path("/proc/self/uid_map").read_text("utf-8").splitlines()
     except FileNotFoundError:
         return None  # the kernel has no user namespaces
     if sum(int(line.split()[-1]) for line in ranges) == _USER_IDS:
         return None
     with suppress(OSError):
-        return int(Path("/proc/sys/kernel/overflowuid").read_text("ascii"))
+        return int(Path("/proc/sys/kernel/overflowuid").read_text("utf-8"))
     return _DEFAULT_OVERFLOW_USER
 
 
-def _has_hung_up(sock: socket.socket) -> bool:
+def has_hung_up(sock: socket.socket) -> bool:
     poller = select.poll()
     poller.register(sock, select.POLLRDHUP)
     return bool(poller.poll(0))
@@ -47,7 +47,7 @@ class OwnUserRule:
     def __init__(self, bind: str) -> None:
         self._table: OwnerTable | None = None
         problem = f"without access keys, this server must know each peer's user, but {{}}: {REMEDY}"
-        if os.geteuid() == _find_overflow_user():
+        if os.geteuid() == find_overflow_user():
             raise CannotBind(problem.format("its user namespace shows strangers under its own ID"))
         try:
             self._table = open_owner_table()
@@ -61,9 +61,9 @@ class OwnUserRule:
             user: int | None = read_peer_user(sock)
         else:
             user = self._table.find_peer_owner(sock) if self._table else None
-        if user in (os.geteuid(), _ROOT):
+        if user in (os.geteuid(), ROOT):
             return
-        if user is None and _has_hung_up(sock):
+        if user is None and has_hung_up(sock):
             raise ConnectionResetError
         peer = "an unknown user" if user is None else f"user {user}"
         raise UnknownKey(

@@ -10,12 +10,14 @@ import errno
 import os
 import socket
 import struct
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 PROC_NET = Path("/proc/net")
+NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
 _ESTABLISHED: Final = 1
 
 # From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
@@ -105,11 +107,21 @@ class ProcNet:
                 self._read_tables()
         return self._peer_owners.get(inode)
 
-    def _read_tables(self) -> None:
+    def lists_peer(self, sock: socket.socket) -> bool:
+        """Return whether the other end is in this network namespace, even without an owner."""
+        inode = os.fstat(sock.fileno()).st_ino
+        rows = self._read_all_rows()
+        mirrored = {(row.remote, row.local) for row in rows if row.inode == inode}
+        return any((row.local, row.remote) in mirrored for row in rows)
+
+    def _read_all_rows(self) -> list[_Row]:
         rows = self._read_rows("tcp")
         with suppress(FileNotFoundError):  # IPv6 is disabled
             rows += self._read_rows("tcp6")
-        held = [row for row in rows if row.inode]
+        return rows
+
+    def _read_tables(self) -> None:
+        held = [row for row in self._read_all_rows() if row.inode]
         owners = {(row.local, row.remote): row.user for row in held if row.is_established}
         self._peer_owners = {}
         for row in held:
@@ -120,7 +132,7 @@ class ProcNet:
 
     def _read_rows(self, table: str) -> list[_Row]:
         rows = []
-        for line in (PROC_NET / table).read_text("ascii").splitlines()[1:]:
+        for line in (PROC_NET / table).read_text("utf-8").splitlines()[1:]:
             _, local, remote, state, _, _, _, user, _, inode, *_ = line.split()
             rows.append(
                 _Row(
@@ -137,21 +149,33 @@ class ProcNet:
         self._peer_owners = {}
 
 
+def _try_table(open_table: Callable[[], OwnerTable], own: socket.socket) -> OwnerTable | None:
+    """Return a table if it knows the user of a connection to this process.
+
+    Raises OSError without a free descriptor, which says nothing about the kernel.
+    """
+    try:
+        with ExitStack() as on_failure:
+            table = on_failure.enter_context(closing(open_table()))
+            if table.find_peer_owner(own) == os.geteuid():
+                on_failure.pop_all()
+                return table
+    except OSError as error:
+        if error.errno in NO_DESCRIPTOR:
+            raise
+    return None
+
+
 def open_owner_table() -> OwnerTable:
     """Return the first table that names this process's user for a connection to itself.
 
     Raises OSError if none does.
     """
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()),
-        listener.accept()[0] as accepted,
-    ):
-        for open_table in (SockDiag, ProcNet):
-            with suppress(OSError):
-                table = open_table()
-                with suppress(OSError):
-                    if table.find_peer_owner(accepted) == os.geteuid():
-                        return table
-                table.close()
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as own:
+        # `create_connection` imports a codec, which fails if the process has dropped privileges.
+        own.connect(listener.getsockname())
+        with listener.accept()[0] as accepted:
+            for open_table in (SockDiag, ProcNet):
+                if table := _try_table(open_table, accepted):
+                    return table
     raise OSError(errno.ENOSYS, "the kernel has neither sock_diag nor /proc/net/tcp")

@@ -21,6 +21,8 @@ from pinfold.processes.site import is_on_this_host
 from pinfold.settings import Settings, etcd
 from pinfold.settings.dedicated import describe_excluded_tenants
 from pinfold.settings.keys import (
+    ALLOWLIST_NAME,
+    KeyFileError,
     allowlist_path,
     edit_allowlist,
     key_file_path,
@@ -70,8 +72,23 @@ def warn_about_excluded_tenants(cli: CliContext, folder: Path | None, roles: Ite
         file = folder / CONFIG_NAME if folder else None
         config = load(file=file) if file and file.exists() else cli.config
         if warning := describe_excluded_tenants(config.settings, roles):
-            as_json = json.dumps({"warning": warning})
-            click.echo(as_json if cli.as_json else f"pinfold: warning: {warning}", err=True)
+            _print_warning(cli, warning)
+
+
+def warn_about_revoked_key_files(cli: CliContext, folder: Path, roles: Iterable[str]) -> None:
+    """Warn, even with --json, of each role whose key file in `folder` has a revoked key."""
+    revoked = read_revoked_keys(folder / ALLOWLIST_NAME)
+    for role in roles:
+        file = key_file_path(folder, role)
+        with suppress(KeyFileError):  # a warning must not fail the command
+            if read_key(file).pair.public in revoked:
+                remedy = "delete it, and repeat this command for a new one"
+                _print_warning(cli, f"the key in {file} is revoked: {remedy}")
+
+
+def _print_warning(cli: CliContext, warning: str) -> None:
+    as_json = json.dumps({"warning": warning})
+    click.echo(as_json if cli.as_json else f"pinfold: warning: {warning}", err=True)
 
 
 def publish_new_keys(cli: CliContext, files: Iterable[Path]) -> None:

@@ -27,11 +27,16 @@ from pinfold.cli.common import (
     pass_cli,
     setting_option,
 )
-from pinfold.cli.revocation import confirm_revocation, read_key_lists, revoke_keys
+from pinfold.cli.revocation import (
+    confirm_revocation,
+    find_keys_at_directories,
+    read_key_lists,
+    revoke_keys,
+)
 from pinfold.core.errors import Refusal, RefusalError, RefusalReason
 from pinfold.loops.roles import parse_role
 from pinfold.settings import etcd
-from pinfold.settings.cells import format_cells
+from pinfold.settings.cells import Cells, format_cells
 from pinfold.settings.keys import (
     KeyFileError,
     allowlist_path,
@@ -173,15 +178,21 @@ def run_keys_add_command(cli: CliContext, public: str, role: str) -> None:
 def run_keys_remove_command(cli: CliContext, who: str) -> None:
     """Revoke a key, or all keys of a role.
 
-    A revoked key can never be used again. Fails unless the directories confirm the revocation, and
-    if a node must restart to end the key's access to its memory; it is safe to repeat. In a site, a
-    previous key of the directories is removed from the cell list.
+    A revoked key can never be used again. Fails while a running server may still accept the key,
+    or has given it its memory; it is safe to repeat. In a site, a previous key of the directories
+    is also removed from the cell list.
     """
     who = who.strip()
-    if _remove_from_cell_list(cli, who):
-        _print_roles(cli, {who: DIRECTORY})
-        return
-    revoked = revoke_keys(cli, who)
+    if who == DIRECTORY:
+        raise KeyFileError("a directory's key is retired by its public key, and not by its role")
+    if kept := _list_cells_without_key(cli, who):
+        # The record comes first, so that a repeated command still finds the key.
+        revoked = revoke_keys(cli, who, {who: DIRECTORY})
+        write_atomically(Path(cli.config.settings.site.folder, CELLS_NAME), format_cells(kept))
+    else:
+        revoked = revoke_keys(cli, who)
+    if not revoked and (unlisted := find_keys_at_directories(cli, who)):
+        revoked = revoke_keys(cli, who, unlisted)
     if not revoked:
         reason = cast(RefusalReason, "UnknownKey")  # no call of a client has this reason
         raise RefusalError(Refusal(reason, f"{who} is not on the allowlist"))
@@ -207,19 +218,21 @@ def run_keys_list_command(cli: CliContext) -> None:
             cli.print_progress(f"{key} is missing in cell {cell}")
 
 
-def _remove_from_cell_list(cli: CliContext, key: str) -> bool:
-    """Remove the addresses with `key` from a site's cell list. Return whether there were any."""
-    if not (folder := cli.config.settings.site.folder):
-        return False
+def _list_cells_without_key(cli: CliContext, key: str) -> Cells | None:
+    """Return a site's cell list without the addresses that have `key`, or None if none has it."""
+    if not cli.config.settings.site.folder:
+        return None
     cells = select_whole_site(cli).list_cells()
     kept = {
         name: tuple(each for each in cells[name] if not each.endswith(f"#{key}")) for name in cells
     }
+    if kept == cells:
+        return None
     if not all(kept.values()):
         raise KeyFileError(f"{key} is the directories' only key: create another one first")
-    if kept != cells:
-        write_atomically(Path(folder, CELLS_NAME), format_cells(kept))
-    return kept != cells
+    if any(addresses[-1].endswith(f"#{key}") for addresses in cells.values()):
+        raise KeyFileError(f"{key} is the directories' newest key: only an earlier one can retire")
+    return kept
 
 
 def _print_roles(cli: CliContext, roles: dict[str, str]) -> None:

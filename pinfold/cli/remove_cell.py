@@ -79,6 +79,9 @@ def run_remove_cell_command(cli: CliContext, name: str) -> None:
     other = cli.load_config(next(iter(others))).settings
     if _list_locations(settings) & _list_locations(other):
         raise ConfigError("each cell needs its own stores: put {cell} into etcd.prefix and paths")
+    if settings.site.folder:
+        # This may fail, so try it before the first change. The file can change during the purge.
+        _format_file_without_nodes(Path(settings.site.folder), name)
     from pinfold.processes.probe import describe_connect_failure
 
     if is_running := not all(map(describe_connect_failure, cells.get(name, ()))):
@@ -233,18 +236,26 @@ def _delete_objects(settings: Settings, cluster: str, remains: _Remains) -> bool
     return bool(marked)
 
 
-def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
-    """Revoke the keys of a cell's nodes, and remove the nodes from the site's files."""
+def _format_file_without_nodes(folder: Path, cell: str) -> str:
+    """Return a site's configuration without a cell's nodes, or "" if it names none."""
     file = folder / CONFIG_NAME
     values = collect_site_settings(load(file=file), str(file))
     members = map_nodes_to_cells(values["site.nodes"])
-    if not (roles := [f"node:{node}" for node in members if members[node] == cell]):
-        return
+    if cell not in members.values():
+        return ""
     values["site.nodes"] = [
         f"{home}/{node}".lstrip("/") for node, home in members.items() if home != cell
     ]
-    edited_text = format_edited_file(file, values)
-    for role in roles:
+    return format_edited_file(file, values)
+
+
+def _remove_nodes(cli: CliContext, folder: Path, cell: str) -> None:
+    """Revoke the keys of a cell's nodes, and remove the nodes from the site's files."""
+    if not (edited_text := _format_file_without_nodes(folder, cell)):
+        return
+    file = folder / CONFIG_NAME
+    members = map_nodes_to_cells(load(file=file).settings.site.nodes)
+    for role in [f"{NODE}:{node}" for node, home in members.items() if home == cell]:
         revoke_keys(cli, role)
         key_file_path(folder, role).unlink(missing_ok=True)
     write_atomically(file, edited_text)

@@ -9,7 +9,12 @@ from typing import Any
 
 import click
 
-from pinfold.cli.allowlists import is_site_folder, publish_new_keys, warn_about_excluded_tenants
+from pinfold.cli.allowlists import (
+    is_site_folder,
+    publish_new_keys,
+    warn_about_excluded_tenants,
+    warn_about_revoked_key_files,
+)
 from pinfold.cli.common import ETCD_OPTION, CliContext, pass_cli, setting_option
 from pinfold.cli.serve import STORE_OPTION
 from pinfold.loops.roles import ADMIN, ANY_NODE, parse_role
@@ -141,6 +146,7 @@ def run_site_command(cli: CliContext, folder: Path, nodes: str, tenants: str) ->
     elif edited_text:
         write_atomically(file, edited_text)
     warn_about_excluded_tenants(cli, folder, allowed)
+    warn_about_revoked_key_files(cli, folder, roles)
     if not is_new and (added := [each for each in created if each.stem != DIRECTORY]):
         publish_new_keys(CliContext(file=str(file)), added)
     document = {"config": str(file), "cells": cells, "key": public, "created": created}

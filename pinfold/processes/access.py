@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -16,7 +17,7 @@ from pinfold.settings.addresses import is_reachable_from_other_hosts
 from pinfold.settings.files import replace_text
 from pinfold.settings.key_history import extend_key_history, read_key_history
 from pinfold.settings.sources import ConfigError
-from pinfold.transport.keys import public_key_of
+from pinfold.transport.keys import KeyPair, public_key_of
 from pinfold.transport.own_user import REMEDY
 
 NODE_MARKER_NAME: Final = "has-keys"
@@ -72,6 +73,14 @@ def check_directory_records(
         check_may_serve_protected_data(settings, location)
         with suppress(StoreError):  # nodes without keys would erase the evidence
             extend_key_history(settings.directory.data, {})
+
+
+def check_key_is_not_retired(settings: Settings, key: KeyPair, revoked: Container[str]) -> None:
+    """Raise ConfigError if `keys remove` has retired a directory's own key."""
+    if key.public in revoked:
+        raise ConfigError(
+            f"the key in {settings.keys.file} is retired: copy the site's current directory.key"
+        )
 
 
 def check_node_data(settings: Settings) -> None:

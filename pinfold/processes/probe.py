@@ -41,12 +41,15 @@ def query_directory(
     make_query: Callable[[Peer, str], commands.Query],
     timeout_ms: int,
     key: KeyPair | None = None,
+    *,
+    checks_owner: bool = False,
 ) -> answers.Told:
     """Send `make_query(client, token)` to a directory, and return the response.
 
-    `key` is the caller's access key. Raises NoAnswer or CannotConnect.
+    `key` is the caller's access key. With `checks_owner`, the probe refuses the servers that a
+    client would refuse. Raises NoAnswer or CannotConnect.
     """
-    return _query_with_retries(endpoint, make_query, answers.Told, timeout_ms, key)
+    return _query_with_retries(endpoint, make_query, answers.Told, timeout_ms, key, checks_owner)
 
 
 def _query_with_retries(
@@ -55,6 +58,7 @@ def _query_with_retries(
     response_type: type[T],
     timeout_ms: int,
     key: KeyPair | None,
+    checks_owner: bool = False,
 ) -> T:
     """Send a query every `RESEND_MS` until a response arrives. Raises NoAnswer on timeout.
 
@@ -65,7 +69,7 @@ def _query_with_retries(
     resend_ms = 0
     reason = ""
     addresses = [Peer(address) for address in endpoint.split(",")]
-    with ClientWire(client, key=key) as transport:
+    with ClientWire(client, key=key, checks_owner=checks_owner) as transport:
         wire = LeaderWire(transport, addresses, monotonic_ms)
         while monotonic_ms() < deadline_ms:
             if monotonic_ms() >= resend_ms:
@@ -85,11 +89,18 @@ def _query_with_retries(
 
 
 def fetch_status(
-    endpoint: str, timeout_ms: int, key: KeyPair | None = None, key_or_role: str = ""
+    endpoint: str,
+    timeout_ms: int,
+    key: KeyPair | None = None,
+    key_or_role: str = "",
+    *,
+    checks_owner: bool = False,
 ) -> answers.StatusReport:
     """Return a directory's status report on itself and its nodes. Raises NoAnswer."""
     make_query = partial(commands.Status, key_or_role=key_or_role)
-    response: Any = query_directory(endpoint, make_query, timeout_ms, key)
+    response: Any = query_directory(
+        endpoint, make_query, timeout_ms, key, checks_owner=checks_owner
+    )
     if not isinstance(response.answer, answers.StatusReport):
         raise NoAnswer(f"{endpoint} refused the status query: {response.answer}")
     return response.answer

@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from pinfold.loops.roles import MAPPED_PREFIX, VERSION_COUNTER, Roles
 from pinfold.processes import probe
 from pinfold.settings.keys import make_key, read_allowlist, read_key, read_revoked_keys
 from pinfold.transport.keys import Allowlist, strip_public_key
+from tests.support.live_folders import read_files
 from tests.support.processes import make_cli_runner
 
 FIRST, SECOND = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
@@ -46,7 +48,6 @@ class Servers:
         self.applied_ms = {}
         """When a server, by its address, gets the changed allowlist."""
         self.older = {}
-        self.is_earlier_release = False
         self.lines = []
         self.node_counters = {}
         self.asked = []
@@ -68,9 +69,7 @@ class Servers:
         if key.public in self.failures:
             raise make_no_answer(self.failures[key.public])
         roles = self.make_roles(strip_public_key(endpoint.split(",")[0]))
-        counters = roles.collect_counters()
-        if not self.is_earlier_release:
-            counters |= roles.describe_keys(key_or_role)
+        counters = roles.collect_counters() | roles.describe_keys(key_or_role)
         return StatusReport(tuple(self.lines), 0, 0, 0, 0, "s", tuple(counters.items()))
 
     def fetch_node_status(self, address, _timeout_ms, _key):
@@ -109,10 +108,8 @@ def list_endpoints(*addresses):
     return "--endpoints=" + ",".join(f"{address}#{key}" for address in addresses)
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 @pytest.mark.parametrize(("applied_ms", "code"), [(0, 0), (500, 0), (3_500, 1)])
-def test_directory_has_three_seconds_to_confirm(cli, servers, is_earlier_release, applied_ms, code):
-    servers.is_earlier_release = is_earlier_release
+def test_directory_has_three_seconds_to_confirm(cli, servers, applied_ms, code):
     servers.applied_ms[FIRST] = applied_ms
     result = cli(CONFIG, *REMOVE, code=code)
     assert result.out == f"{read_public('client-chat')} client:chat\n"
@@ -203,6 +200,7 @@ def test_only_a_refused_key_is_followed_by_the_next(cli, servers, failures, erro
     [
         ("silent", "does not answer"),
         ("outdated", "has not received the allowlist"),
+        ("without counters", "has not received the allowlist"),
         ("mapped", "has given its shared memory"),
     ],
 )
@@ -210,6 +208,7 @@ def test_node_that_may_serve_the_key_keeps_the_revocation_open(cli, servers, sta
     make_key(Path("site"), "client:chat", "second")
     counters = {
         "silent": None,
+        "without counters": {},
         "outdated": {VERSION_COUNTER: 1},
         "mapped": {VERSION_COUNTER: 1, MAPPED_PREFIX + read_public("second"): 1},
     }
@@ -228,23 +227,51 @@ def test_command_waits_for_the_last_node(cli, servers):
 
 
 def test_stores_and_ended_nodes_need_not_confirm(cli, servers):
-    ended = evolve(LINE, address="ended")
+    ended = evolve(LINE, address="ended", alive=False)
     servers.lines = [evolve(LINE, store=True), evolve(LINE, stopped=True), ended]
     servers.node_counters = {"n1": None, "ended": None}
     servers.closed = {"ended"}
     assert cli(CONFIG, *REMOVE).err == ""
 
 
-def test_node_of_an_earlier_release_is_named(cli, servers):
+def test_command_waits_for_the_lease_of_a_node_that_refuses_connections(cli, servers):
     servers.lines = [LINE]
-    servers.node_counters["n1"] = {}
-    assert "cell a: node n1 has an earlier release" in cli(CONFIG, *REMOVE).err
+    servers.closed = {"n1"}
+    assert "node n1 has a lease, but refuses" in cli(CONFIG, *REMOVE, code=1).err
+    assert servers.now_ms == 3_000
 
 
-def test_nodes_need_not_confirm_the_revocation_of_a_nodes_key(cli, servers):
+def test_nodes_must_confirm_the_revocation_of_a_nodes_key(cli, servers):
+    """That key can read every tenant's data at a node that has an older allowlist."""
     servers.lines = [LINE]
-    servers.node_counters["n1"] = None
-    assert cli(CONFIG, "keys", "remove", "node:*").err == ""
+    servers.applied_ms["n1"] = 3_500
+    assert "node n1 has not received" in cli(CONFIG, "keys", "remove", "node:*", code=1).err
+
+
+def test_directory_without_a_version_confirms_nothing(cli, servers, monkeypatch):
+    monkeypatch.setattr(Roles, "collect_counters", lambda _: {})
+    assert "has another allowlist" in cli(CONFIG, *REMOVE, code=1).err
+
+
+def test_directorys_own_key_is_never_taken_from_its_answer(cli, servers):
+    own = read_public("directory")
+    servers.make_roles = lambda _: Roles(Allowlist(dict, own_key=own))
+    command = "keys", "remove", f"--list={ALLOWED}", "--endpoints=@site/cells"
+    assert "is not on the allowlist" in cli(*command, own, code=1).err
+    assert "by its public key" in cli(*command, "directory", code=2).err
+    assert read_revoked_keys(ALLOWED) == {}
+
+
+@two_cells
+def test_cell_stays_whole_if_the_sites_file_cannot_be_edited(cli, servers, monkeypatch):
+    cli("site", "site", "--nodes=a/n1,b/n2")
+    servers.closed = {SECOND}
+    before = read_files(Path("site"))
+    monkeypatch.setitem(sys.modules, "tomlkit", None)
+
+    assert "pip install" in cli(CONFIG, "remove-cell", "b", code=2).err
+
+    assert read_files(Path("site")) == before
 
 
 def test_revoked_key_stays_marked_and_cannot_be_added(cli, servers):

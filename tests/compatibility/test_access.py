@@ -1,18 +1,23 @@
 """Access keys across an upgrade and a rollback."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 
 import pinfold
 from pinfold.processes.probe import find_free_port
+from pinfold.settings.keys import read_key
+from pinfold.transport.releases import RELEASE
 from tests.compatibility.releases import (
+    COMMITS,
     ROOT,
     for_last_release,
     run_python,
     run_server,
     start_python,
 )
+from tests.support.kube import needs_programs
 from tests.support.processes import make_cli_runner
 
 KEY = pinfold.Key("chat", "m", "r", pinfold.Layout(), "p", 1)
@@ -64,9 +69,50 @@ def test_revocation_works_during_an_upgrade(old, cli, is_directory_old):
     create_site(old)
     directory, node = (old, ROOT) if is_directory_old else (ROOT, old)
     with run_server(directory, CONFIG, "directory"), run_server(node, CONFIG, "node", "--name=n1"):
-        result = cli(*REMOVE)
+        cli(*REMOVE)
         assert read_as("client-chat") == "Forbidden"
-    assert "has an earlier release" not in result.err, "every node confirms"
+
+
+@for_last_release
+@pytest.mark.parametrize(
+    ("old_server", "remedy"), [("node", "upgrade it"), ("directory", "still obeys the key")]
+)
+def test_directory_key_is_retired_only_after_the_upgrade(old, cli, old_server, remedy):
+    create_site(old)
+    retired = read_key(Path("site/directory.key")).pair.public
+    Path("site/directory.key").unlink()
+    cli("site", "site")
+    trees = {"directory": ROOT, "node": ROOT} | {old_server: old}
+    node = CONFIG, "node", "--name=n1"
+    with run_server(trees["directory"], CONFIG, "directory"):
+        with run_server(trees["node"], *node):
+            assert remedy in cli(CONFIG, "keys", "remove", retired, code=1).err
+        with run_server(ROOT, *node):
+            cli(CONFIG, "keys", "remove", retired)
+
+
+@for_last_release
+def test_status_names_the_release_of_an_earlier_node(old, cli):
+    create_site(old)
+    with run_server(ROOT, CONFIG, "directory"), run_server(old, CONFIG, "node", "--name=n1"):
+        releases = cli(CONFIG, "status", "--json").data["releases"]
+    assert [each["release"] for each in releases] == [str(RELEASE), next(iter(COMMITS))]
+
+
+@for_last_release
+@needs_programs("etcd")
+@pytest.mark.parametrize("is_first_old", [True, False])
+def test_folder_with_a_local_etcd_upgrades_and_rolls_back(old, cli, is_first_old):
+    start = "up", "--nodes=1", *SIZES, "--data=data", "--keys", "--etcd=local"
+    first, second = (old, ROOT) if is_first_old else (ROOT, old)
+    for number, tree in enumerate((first, second, first)):
+        with (
+            run_server(tree, *start) as up,
+            pinfold.connect(up["endpoint"], key="data/keys/admin.key", timeout_ms=60_000) as cache,
+        ):
+            if number == 0:
+                cache.put_cache(KEY, [b"kv"], tier=pinfold.Tier.SSD)
+            assert bytes(cache.get_cache(KEY).data[0]) == b"kv"
 
 
 @for_last_release

@@ -12,11 +12,13 @@ import pytest
 import pinfold
 from pinfold.backends.metadata.etcd_allowlist import ALLOWED, SharedAllowlist
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
+from pinfold.processes.handshakes import fetch_welcomes
 from pinfold.processes.probe import find_free_port
 from pinfold.settings import key_history
 from pinfold.settings.cells import parse_cell_endpoints
 from pinfold.settings.keys import make_key, read_key, write_atomically
-from tests.support.processes import FAST, make_cli_runner, suspend
+from tests.support.etcd_server import ON_OPEN_ETCD
+from tests.support.processes import FAST, LONG_LEASE, SHORT_LEASE, make_cli_runner, suspend
 from tests.support.site import Site, stop
 from tests.support.waiting import wait_until
 
@@ -271,7 +273,7 @@ def test_node_that_gave_its_memory_to_a_container_must_restart(
 
 
 def test_silent_node_keeps_a_revocation_open_until_its_process_ends(make_hosts, cli, monkeypatch):
-    operator, _ = make_hosts()
+    operator, _ = make_hosts(f"--set=directory.node_lease={SHORT_LEASE}")
     operator.start("directory")
     node = operator.start("node", "--name=n1")
     suspend(node)
@@ -281,8 +283,63 @@ def test_silent_node_keeps_a_revocation_open_until_its_process_ends(make_hosts, 
 
     node.kill()
     node.wait()
+    admin = operator.connect()
+    wait_until(lambda: not admin.status().nodes[0].alive, "its lease has expired")
 
     cli(OPERATOR, *REMOVE)
+
+
+def test_node_with_a_lease_must_confirm_even_if_its_port_refuses(make_hosts, fail):
+    """To the command, a killed node looks like one behind a firewall that rejects."""
+    operator, _ = make_hosts(f"--set=directory.node_lease={LONG_LEASE}")
+    operator.start("directory")
+    node = operator.start("node", "--name=n1")
+    node.kill()
+    node.wait()
+
+    wait_until(lambda: "node n1 has a lease, but refuses" in fail(OPERATOR, *REMOVE))
+
+
+def test_running_node_stops_accepting_its_own_revoked_key(make_hosts, cli):
+    operator, _ = make_hosts()
+    operator.start("directory")
+    operator.start("node", "--name=n1")
+    address = operator.connect().status().nodes[0].address
+    key = read_key(Path("operator/node.key")).pair
+    assert fetch_welcomes([address], 60_000, key)
+
+    cli(OPERATOR, "keys", "remove", "node:*")
+
+    assert not fetch_welcomes([address], 60_000, key)
+
+
+@pytest.mark.parametrize("is_named_by_role", [True, False])
+def test_key_that_only_the_directory_lists_is_revoked(make_hosts, cli, fail, is_named_by_role):
+    _, host = make_hosts()
+    host.start("directory")
+    public = read_key(Path("operator/client-chat.key")).pair.public
+    lines = Path("older").read_text().splitlines(keepends=True)
+    Path("operator/allowed").write_text("".join(each for each in lines if public not in each))
+    remove = OPERATOR, "keys", "remove", "client:chat" if is_named_by_role else public
+
+    assert "copy the changed file `allowed`" in fail(*remove)
+    copy_allowlist("operator/allowed")
+    cli(*remove)
+
+    apply_older_allowlist()
+    assert not is_admitted()
+    assert "is not on the allowlist" in fail(OPERATOR, "keys", "remove", "client:other")
+
+
+def test_site_warns_of_a_revoked_key_file(make_hosts, cli, fail):
+    make_hosts()
+    assert cli("site", "operator", "--tenants=chat").err == ""
+    fail(OPERATOR, *REMOVE)
+
+    assert "client-chat.key is revoked: delete it" in cli("site", "operator", "--tenants=chat").err
+
+    Path("operator/client-chat.key").unlink()
+    assert cli("site", "operator", "--tenants=chat").err == ""
 
 
 def test_stopped_node_is_not_asked(make_hosts, cli):
@@ -308,7 +365,7 @@ def test_node_with_an_older_allowlist_keeps_a_revocation_open(make_hosts, cli, f
 
 
 def test_revoked_key_outlasts_older_files_and_a_failover(make_hosts, cli, fail, etcd):
-    operator, host = make_hosts(f"--etcd={etcd.urls[0]}", directories=2)
+    operator, host = make_hosts(f"--etcd={etcd.urls[0]}", ON_OPEN_ETCD, directories=2)
     first, second = parse_cell_endpoints(["@host/cells"])["main"]
     leader = operator.start("directory", f"--advertise={first}")
     cli(OPERATOR, *REMOVE)
@@ -323,7 +380,7 @@ def test_revoked_key_outlasts_older_files_and_a_failover(make_hosts, cli, fail, 
 
 
 def test_directory_revokes_again_what_etcd_has_lost(make_hosts, cli, etcd):
-    _, host = make_hosts(f"--etcd={etcd.urls[0]}")
+    _, host = make_hosts(f"--etcd={etcd.urls[0]}", ON_OPEN_ETCD)
     directory = host.start("directory")
     client = etcd.client("/pinfold/main/0")
     older = client.read_prefix_snapshot(ALLOWED)[ALLOWED].value
@@ -341,7 +398,7 @@ def test_directory_revokes_again_what_etcd_has_lost(make_hosts, cli, etcd):
 
 
 def test_revoked_key_moves_with_the_metadata(make_hosts, cli, etcd):
-    _, host = make_hosts()
+    _, host = make_hosts(ON_OPEN_ETCD)
     on_etcd = f"--etcd={etcd.urls[0]}"
     directory = host.start("directory", "--data=../first")
     cli(*host.config, *REMOVE)

@@ -99,11 +99,11 @@ def test_metadata_folder_follows_key_rotation_but_refuses_another_site(make_site
 
     first, second = make_site("one", "a"), make_site("two", "a")
     open_store(first)
-    for name, code in (("directory.key", 0), ("node.key", 1)):  # no directory runs to confirm
+    for name in ("directory.key", "node.key"):
         old = read_key(first.folder / name).pair.public
         (first.folder / name).unlink()
         cli("site", "one")
-        cli(*first.config, "keys", "remove", old, code=code)
+        cli(*first.config, "keys", "remove", old, code=1)  # no directory runs to confirm it
         open_store(first)
     with pytest.raises(StoreForeign, match="another site"):
         open_store(second)

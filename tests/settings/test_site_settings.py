@@ -108,14 +108,17 @@ def test_second_run_changes_only_what_it_names(site, cli):
     assert (site / "cells").read_bytes().startswith(before["cells"])
 
 
-def test_previous_directory_key_is_listed_until_removed(site, cli):
+def test_previous_directory_key_is_listed_until_removed(tmp_path, cli):
+    site = tmp_path / "site"
+    cells = ",".join(f"{name}=127.0.0.1:{find_free_port()}" for name in "abcd")
+    cli("site", str(site), f"--endpoints={cells}")
     old = read_key(site / "directory.key").pair.public
     remove = ("--config", f"{site}/pinfold.toml", "keys", "remove", old)
     assert "only key" in cli(*remove, code=2).err
     (site / "directory.key").unlink()
     new = cli("site", str(site), "--json").data["key"]
     assert [(site / "cells").read_text().count(key) for key in (old, new)] == [4, 4]
-    cli(*remove)
+    assert "does not answer" in cli(*remove, code=1).err
     assert [(site / "cells").read_text().count(key) for key in (old, new)] == [0, 4]
 
 

@@ -1,6 +1,8 @@
 """Sockets and clients of a second user, which only root can create."""
 
+import encodings.idna  # noqa: F401  # sockets import it, which the other user may be unable to do
 import os
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -43,7 +45,16 @@ def act_as(user):
         os.seteuid(own_user)
 
 
-def read_secret_as(user, endpoint):
+def read_secret_as(user, endpoint, **variables):
     """Return what a real client of `user` reads, or its error."""
     command = [sys.executable, "-c", CLIENT, endpoint, str(user)]
-    return subprocess.check_output(command, text=True).strip()
+    return subprocess.check_output(command, text=True, env=os.environ | variables).strip()
+
+
+def build_command_as(user, *arguments):
+    """Return a `pinfold` command of `user`, who may read all files, such as those of Python."""
+    capability = "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"
+    prefix = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *capability]
+    if not shutil.which("setpriv") or subprocess.run([*prefix, "true"], check=False).returncode:
+        pytest.skip("needs setpriv, and the capability to read all files")
+    return [*prefix, sys.executable, "-m", "pinfold", *arguments]

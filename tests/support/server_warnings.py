@@ -17,7 +17,7 @@ import pytest
 
 from pinfold.processes.cluster import ADDRESS_IN_USE, LocalCluster
 from pinfold.testing.chaos.cluster import InjectedFault
-from pinfold.transport.listener import NO_ALLOWLIST
+from pinfold.transport.keys import NO_ALLOWLIST
 
 WARNING = re.compile(r'^\S+Z (warning|error) |^\{"time": "[^"]+", "level": "(warning|error)"')
 """The start of a warning or an error, in both log forms."""

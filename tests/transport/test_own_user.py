@@ -178,7 +178,7 @@ def test_strangers_share_an_id_only_if_some_users_are_unmapped(
         own_user, "Path", lambda name: SimpleNamespace(read_text=lambda _: files[name])
     )
 
-    assert own_user._find_overflow_user() == overflow_user
+    assert own_user.find_overflow_user() == overflow_user
 
 
 @pytest.mark.parametrize("own_kind", ["mnt", "net", "pid", "user"])

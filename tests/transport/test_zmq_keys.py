@@ -316,3 +316,16 @@ def test_disabling_encryption_enables_direct_tcp_socket(wires: Callable[..., Any
         ((link, _),) = client._links.values()
         assert (link.direct is not None and link.direct.is_tcp) is uses_direct_tcp
         assert client.shared == {}
+
+
+@pytest.mark.parametrize(("sender", "trusted"), [("A", "ABC"), ("B", "BC"), ("C", "C")])
+def test_directory_can_retire_only_keys_before_its_own(sender: str, trusted: str) -> None:
+    addresses = {letter: f"tcp://127.0.0.1:1#{letter * 43}" for letter in "ABC"}
+    allowlist = Allowlist(directories=list(addresses.values()))
+    allowlist.upstream = addresses[sender]
+
+    has_retired = allowlist.retire_directory_keys(list(map(public_key_of, addresses.values())))
+    allowlist.replace_roles({})
+
+    assert "".join(key[0] for key in allowlist.roles) == trusted
+    assert has_retired is (trusted != "ABC")
