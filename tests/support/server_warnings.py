@@ -17,7 +17,7 @@ import pytest
 
 from pinfold.processes.cluster import ADDRESS_IN_USE, LocalCluster
 from pinfold.testing.chaos.cluster import InjectedFault
-from pinfold.transport.listener import NO_ALLOWLIST
+from pinfold.transport.keys import NO_ALLOWLIST
 
 WARNING = re.compile(r'^\S+Z (warning|error) |^\{"time": "[^"]+", "level": "(warning|error)"')
 """The start of a warning or an error, in both log forms."""
@@ -53,6 +53,8 @@ class ClusterLogs:
         if cluster.config.settings.node.tenant:
             self.expected.add("node.tenant dedicates")  # advice about the test's own setting
         self._cluster = cluster
+        if cluster.options.keys and cluster.options.etcd_members:
+            self.expected.add("etcd.allow_anonymous is on")  # the test kit's etcd is open
         # A cluster on a used data folder appends to its predecessor's logs.
         self._offsets = {path: path.stat().st_size for path in self._list_files()}
 
