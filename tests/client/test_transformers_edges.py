@@ -14,7 +14,7 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 import pinfold
 from pinfold.engines.transformers import cached_call, costs, layers
 from pinfold.engines.transformers.transfers import CallTransfers
-from pinfold.loops.client.loop import ClientLoop
+from pinfold.loops.client.read_counts import ReadCounts
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
     make_prefix_cache,
@@ -235,7 +235,7 @@ def test_ignored_hit_counts_as_a_use(cache, monkeypatch):
 
 
 def test_loaded_state_counts_as_used_before_any_read_is_reported(cache, monkeypatch):
-    monkeypatch.setattr(ClientLoop, "_report_local_reads", lambda self: self._read_counts.clear())
+    monkeypatch.setattr(ReadCounts, "make_reports", lambda *_: ())
     cached = make_prefix_cache(build_model("Mamba-2"), cache)
     assert [ask(cached, draw_tokens(70, seed=0)).hit for _ in range(2)] == [0, 64]
     assert set(list_uses(cache)) == {2}
