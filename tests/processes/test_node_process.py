@@ -271,8 +271,8 @@ def test_file_unreadable_at_node_startup_is_retried(
             loop.start()
             (entry,) = loop.machine.inventory()
             assert (entry.copy, entry.condition) == (sample.copy, Condition.RESERVED)
-        wait_until(lambda: loop._found, "the disk is readable again")
-        assert [found.copy for found in loop._found] == [sample.copy]
+        wait_until(lambda: loop._recovery._found, "the disk is readable again")
+        assert [found.copy for found in loop._recovery._found] == [sample.copy]
 
 
 @pytest.mark.parametrize("error", [TierCorrupt, TierLost])
@@ -291,12 +291,12 @@ def test_unreadable_file_that_proves_damaged_is_freed_after_joining(tmp_path, mo
             patch.setattr(Files, "read", fail_read)
             loop.start()
             monkeypatch.setattr(disk, "find", find_damage)
-        wait_until(lambda: loop._found, "the file is read again")
-        loop._report_retried_copies()
+        wait_until(lambda: loop._recovery._found, "the file is read again")
+        loop._recovery.report_retried_copies(loop.step, loop.log)
         assert [entry.condition for entry in loop.machine.inventory()] == [Condition.RESERVED]
         join_cluster(loop, "c1", N1)
         loop.step(orders.Registered(0, 1, N1, loop.machine.boot, 1, 3_000))
-        loop._report_retried_copies()
+        loop._recovery.report_retried_copies(loop.step, loop.log)
         assert [entry.condition for entry in loop.machine.inventory()] == [Condition.FREEING]
 
 

@@ -14,6 +14,7 @@ from pinfold.core.node.state import Copy
 from pinfold.core.plain import INT_MAX
 from pinfold.core.reports import Condition
 from pinfold.loops.logs import RATE_LIMIT_COUNT, Log, make_log
+from pinfold.loops.node import authorization
 from pinfold.loops.node.loop import SILENCE_MS, NodeLoop
 from pinfold.loops.roles import Roles
 from pinfold.processes.node import NodeProcess
@@ -221,8 +222,8 @@ def test_node_accepts_blocks_only_from_the_fetch_source(loop: NodeLoop) -> None:
     state.fetch_tokens["token"] = NO_COPY
     state.jobs[NO_COPY] = job
     blocks = requests.Blocks(NodeName("m"), "token", NO_COPY, (), (), "", (), 0, ())  # type: ignore[arg-type]
-    assert not loop._is_sender_allowed(UNKNOWN_PEER, blocks)
-    assert loop._is_sender_allowed(NODE_ADDRESS, blocks)
+    assert not authorization._is_sender_allowed(loop.machine.state, UNKNOWN_PEER, blocks)
+    assert authorization._is_sender_allowed(loop.machine.state, NODE_ADDRESS, blocks)
 
 
 def test_fenced_node_exits_with_code_5(loop: NodeLoop, wire: RecordingWire) -> None:
