@@ -83,6 +83,7 @@ MULTI_MODULE_LIBRARIES = {
     "sglang": "pinfold/engines/sglang/",
     "vllm": ("pinfold/engines/vllm/", "pinfold/engines/lmcache/connector.py"),
     "click": "pinfold/cli/",
+    "zmq": "transport/sockets/",
     "transformers": (
         "pinfold/engines/transformers/",
         "pinfold/workloads/traces/prompts.py",

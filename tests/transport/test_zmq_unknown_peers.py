@@ -19,10 +19,10 @@ import zmq
 from pinfold.core.commands import Locate
 from pinfold.core.ids import GroupId, Peer
 from pinfold.transport import reactor as wire_module
-from pinfold.transport import sockets
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
+from pinfold.transport.sockets.context import default_context
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.launcher import slow_clock
 from tests.support.measuring import read_resident_bytes
@@ -255,11 +255,11 @@ print([wire.counters.problems for wire in wires])
 @pytest.mark.processes
 def test_process_supports_hundreds_of_connections() -> None:
     assert run_script(MANY_LINKS) == "[{}, {}]\n"
-    context = sockets._default_context.acquire()
+    context = default_context.acquire()
     try:
         assert context.get(zmq.MAX_SOCKETS) == context.get(zmq.SOCKET_LIMIT)
     finally:
-        sockets._default_context.release()
+        default_context.release()
 
 
 DIES_WITH_FULL_QUEUES = """

@@ -1,4 +1,4 @@
-"""Wrappers for the ZeroMQ sockets of the network transport. Only this module imports ZeroMQ.
+"""The two kinds of ZeroMQ sockets: a `Dealer` connects to a server, and a `Router` listens.
 
 Reasons for the socket options:
 
@@ -25,29 +25,33 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import select
 import socket
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import zmq
 from zmq.utils.monitor import recv_monitor_message
-from zmq.utils.z85 import decode as decode_z85
 
 from pinfold.core.errors import WorldError
 from pinfold.system.callbacks import do_nothing
 from pinfold.transport.base import CannotBind, CannotConnect, Limits
-from pinfold.transport.keys import KeyPair, decode_key, encode_key, public_key_of, strip_public_key
+from pinfold.transport.keys import KeyPair, public_key_of, strip_public_key
 from pinfold.transport.queues import (
     PART_HEADER_BYTES,
     InFlightFrames,
     OutgoingFrame,
     copy_if_in_caller_buffer,
 )
-
-_Socket = zmq.Socket[bytes]
+from pinfold.transport.sockets.context import (
+    ZAP_DOMAIN,
+    Authorizer,
+    RawSocket,
+    SharedContext,
+    ZapHandler,
+    default_context,
+    enable_curve,
+)
 
 _COPY_BELOW: Final = 64 * 1024
 """Frames below this size are copied, which is cheaper than a zero-copy send."""
@@ -62,72 +66,8 @@ class NoRoute(Exception):
     """The connection with this routing ID no longer exists. Internal to this package."""
 
 
-class _SharedContext:
-    """A reference-counted ZeroMQ context, shared by the transports of one process.
-
-    Terminating the context waits a bounded time for lingering messages.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._pid = 0
-        self._users = 0
-        self._context: zmq.Context[_Socket] | None = None
-        # Contexts inherited through a fork. They must never be used or garbage-collected.
-        self._inherited: list[object] = []
-
-    def acquire(self) -> zmq.Context[_Socket]:
-        with self._lock:
-            if self._context is None or self._pid != os.getpid():
-                if self._context is not None:
-                    self._inherited.append(self._context)
-                self._context, self._pid, self._users = zmq.Context(), os.getpid(), 0
-                # The default limit is 1,023 sockets, and connecting to 20 nodes already takes 60.
-                self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
-            self._users += 1
-            return self._context
-
-    def release(self) -> None:
-        with self._lock:
-            self._users -= 1
-            last = self._context if self._users == 0 else None
-            if last is not None:
-                self._context = None
-        if last is not None:
-            # `term` blocks until unsent messages are sent or time out. It runs outside the lock, so
-            # a transport that is created meanwhile gets a new context.
-            last.term()
-
-
-_default_context = _SharedContext()
-
-
-def generate_key_pair() -> KeyPair:
-    """Generate a random key pair. Raise WorldError if ZeroMQ was built without CURVE."""
-    if not zmq.has("curve"):
-        raise WorldError("authentication needs CURVE, but this ZeroMQ was built without it")
-    public, secret = zmq.curve_keypair()
-    return KeyPair(encode_key(decode_z85(public)), encode_key(decode_z85(secret)))
-
-
-_ZAP_DOMAIN: Final = b"pinfold"
-Authorizer = Callable[[str, str, int], bool | None]
 PeerCheck = Callable[[socket.socket], None]
 """Raises if the peer of a connection may not be served."""
-
-
-def _enable_curve(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
-    """Require CURVE encryption on a socket.
-
-    With `server_key`, the socket connects to that server. Without it, the socket acts as a server
-    and accepts the peers that the `ZapHandler` authorizes.
-    """
-    socket.setsockopt(zmq.CURVE_PUBLICKEY, decode_key(key.public))
-    socket.setsockopt(zmq.CURVE_SECRETKEY, decode_key(key.secret))
-    if server_key:
-        socket.setsockopt(zmq.CURVE_SERVERKEY, decode_key(server_key))
-    else:
-        socket.setsockopt(zmq.CURVE_SERVER, 1)
 
 
 @contextmanager
@@ -143,61 +83,7 @@ def _borrow_connection(frame: zmq.Frame) -> Iterator[socket.socket]:
         connection.detach()
 
 
-class ZapHandler:
-    """Answers ZeroMQ's authentication requests (ZAP 1.0, RFC 27).
-
-    ZeroMQ asks only once per connection, when it opens. A context can have only one handler, so a
-    server that checks its peers has its own context.
-
-    `authorize` is called in the transport's loop with the key, the peer's address and the time of
-    the request. If it returns None, the decision is pending, and the next `answer_requests` calls
-    it again.
-    """
-
-    def __init__(self, shared_context: _SharedContext, authorize: Authorizer) -> None:
-        self._shared_context = shared_context
-        self._authorize = authorize
-        self._pending: list[tuple[list[bytes], tuple[str, str, int]]] = []
-        self.accepted = 0
-        """How many connections have been accepted."""
-        self.socket: _Socket = shared_context.acquire().socket(zmq.ROUTER)
-        self.socket.bind("inproc://zeromq.zap.01")
-
-    def answer_requests(self, now_ms: int) -> None:
-        """Read new authentication requests, and answer those that can be decided.
-
-        An accepted key is returned as the user ID, which ZeroMQ attaches to each message of that
-        connection. A connection without a key gets its serial number instead.
-        """
-        while True:
-            try:
-                routing_id, _, version, request_id, _, address, _, mechanism, *keys = (
-                    self.socket.recv_multipart(zmq.NOBLOCK)
-                )
-            except zmq.Again:
-                break
-            key = encode_key(keys[0]) if mechanism == b"CURVE" else ""
-            self._pending.append(
-                ([routing_id, b"", version, request_id], (key, address.decode(), now_ms))
-            )
-        pending, self._pending = self._pending, []
-        for header, request in pending:
-            is_allowed = self._authorize(*request)
-            if is_allowed is None:
-                self._pending.append((header, request))
-            elif is_allowed:
-                self.accepted += 1
-                user_id = request[0] or str(self.accepted)
-                self.socket.send_multipart([*header, b"200", b"", user_id.encode(), b""])
-            else:
-                self.socket.send_multipart([*header, b"400", b"unknown key", b"", b""])
-
-    def close(self) -> None:
-        self.socket.close(0)
-        self._shared_context.release()
-
-
-def _configure_socket(socket: _Socket, limits: Limits) -> None:
+def _configure_socket(socket: RawSocket, limits: Limits) -> None:
     """Set the options that all sockets share. Call this before binding or connecting."""
     for option, value in (
         (zmq.LINGER, limits.linger_ms),
@@ -227,16 +113,16 @@ class _ZmqSocket:
         kind: int,
         limits: Limits,
         error_type: type[WorldError],
-        shared_context: _SharedContext = _default_context,
+        shared_context: SharedContext = default_context,
     ) -> None:
         self._shared_context = shared_context
         try:
-            self.socket: _Socket = shared_context.acquire().socket(kind)
+            self.socket: RawSocket = shared_context.acquire().socket(kind)
         except zmq.ZMQError as error:
             shared_context.release()
             raise error_type(f"cannot create a socket: {error}") from error
         _configure_socket(self.socket, limits)
-        self.monitor: _Socket | None = None
+        self.monitor: RawSocket | None = None
         self._last_frame: zmq.Frame | None = None
         self.on_send: Callable[[Any], object] = do_nothing
         """Called with the socket at each send, so that the `Selector` queries its readiness
@@ -363,7 +249,7 @@ class Dealer(_ZmqSocket):
         self.refusal_reason = ""
         """Why the server refused the connection, or "". ZeroMQ does not retry after a refusal."""
         if key is not None:
-            _enable_curve(self.socket, key, public_key_of(endpoint))
+            enable_curve(self.socket, key, public_key_of(endpoint))
         for option, value in (
             (zmq.IPV6, is_ipv6(endpoint)),
             (zmq.IMMEDIATE, 1),
@@ -456,16 +342,16 @@ class Router(_ZmqSocket):
         checks_senders: bool = False,
     ) -> None:
         uses_zap = key is not None or checks_senders
-        context = _SharedContext() if uses_zap else _default_context
+        context = SharedContext() if uses_zap else default_context
         super().__init__(zmq.ROUTER, limits, CannotBind, context)
         self.zap_handler: ZapHandler | None = None
         if uses_zap:
             self.zap_handler = ZapHandler(context, authorize if key else self._accept_without_key)
-            self.socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
+            self.socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
             # Otherwise every peer would be admitted while no ZAP handler exists.
             self.socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         if key is not None:
-            _enable_curve(self.socket, key)
+            enable_curve(self.socket, key)
         self._lock_fd = -1
         self._earlier_serials: dict[int, int] = {}
         """For each open connection's descriptor, the last serial number given out before it."""
@@ -609,103 +495,3 @@ class Router(_ZmqSocket):
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
-
-
-class Selector:
-    """Waits for ZeroMQ sockets and file descriptors, and calls the handlers of the ready ones.
-
-    It uses epoll, because ZeroMQ's own poll queries every socket each time, which takes longer than
-    handling a message. A ZeroMQ socket's descriptor is edge-triggered, so each socket that was used
-    since the last wait is queried directly before waiting again.
-    """
-
-    def __init__(self) -> None:
-        self._epoll = select.epoll()
-        self._handlers: dict[Any, Callable[[], None]] = {}
-        self._sockets: dict[int, Any] = {}  # ZeroMQ sockets, by notification descriptor
-        # Sockets whose readiness must be queried before the next wait: ZeroMQ sockets that were
-        # used since their last query, and descriptors whose handler left input unprocessed.
-        self._to_recheck: dict[Any, None] = {}
-        self._wants_write: set[Any] = set()
-        self._watched: tuple[int, ...] = ()
-
-    def register(self, key: Any, handler: Callable[[], None]) -> None:
-        """Call `handler` whenever `key`, a ZeroMQ socket or a file descriptor, is ready."""
-        self._handlers[key] = handler
-        if isinstance(key, int):
-            self._epoll.register(key, select.EPOLLIN)
-        else:
-            fd = key.getsockopt(zmq.FD)
-            self._sockets[fd] = key
-            self._epoll.register(fd, select.EPOLLIN)
-            self._to_recheck[key] = None
-
-    def recheck_socket_before_next_wait(self, key: Any) -> None:
-        """Check a socket's readiness again before the next wait, because epoll may not report it.
-
-        Call this after sending on a ZeroMQ socket, or if a handler leaves input unprocessed.
-        """
-        self._to_recheck[key] = None
-
-    def watch_descriptors(self, fds: tuple[int, ...]) -> None:
-        """Watch the caller's descriptors for readability, replacing the previous set."""
-        if fds != self._watched:
-            for fd in self._watched:
-                with suppress(OSError):  # the caller may have closed the descriptor
-                    self._epoll.unregister(fd)
-            for fd in fds:
-                self._epoll.register(fd, select.EPOLLIN)
-            self._watched = fds
-
-    def set_write_interest(self, key: Any, wanted: bool) -> None:
-        """Set whether a socket's handler is also called when the socket is writable."""
-        if wanted != (key in self._wants_write):
-            (self._wants_write.add if wanted else self._wants_write.discard)(key)
-            if isinstance(key, int):
-                self._update_event_mask(key)
-            else:
-                self._to_recheck[key] = None
-
-    def _update_event_mask(self, fd: int) -> None:
-        self._epoll.modify(fd, select.EPOLLIN | (select.EPOLLOUT if fd in self._wants_write else 0))
-
-    def unregister(self, key: Any) -> None:
-        fd = key if isinstance(key, int) else key.getsockopt(zmq.FD)
-        self._epoll.unregister(fd)
-        self._sockets.pop(fd, None)
-        self._to_recheck.pop(key, None)
-        self._wants_write.discard(key)
-        del self._handlers[key]
-
-    def close(self) -> None:
-        self._epoll.close()
-
-    def run_once(self, wait_ms: int) -> list[int]:
-        """Wait for events, call the handlers, and return the readable watched descriptors."""
-        ready = [socket for socket in list(self._to_recheck) if self._is_socket_ready(socket)]
-        readable: list[int] = []
-        for fd, _ in self._epoll.poll(0 if ready else wait_ms / 1_000):
-            socket = self._sockets.get(fd)
-            if socket is None:
-                if fd not in ready:
-                    (readable if fd in self._watched else ready).append(fd)
-            elif socket not in ready and self._is_socket_ready(socket):
-                ready.append(socket)
-        for key in ready:
-            handler = self._handlers.get(key)
-            # The handler is missing if an earlier handler has closed this socket.
-            if handler is not None:
-                handler()
-                if not isinstance(key, int) and key in self._handlers:
-                    self._to_recheck[key] = None
-        return readable
-
-    def _is_socket_ready(self, socket: Any) -> bool:
-        if isinstance(socket, int):
-            del self._to_recheck[socket]
-            return True
-        events = socket.getsockopt(zmq.EVENTS)
-        if events & (zmq.POLLIN | zmq.POLLOUT if socket in self._wants_write else zmq.POLLIN):
-            return True
-        self._to_recheck.pop(socket, None)
-        return False
