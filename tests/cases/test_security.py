@@ -17,6 +17,7 @@ from pinfold.settings import DirectorySettings, NodeSettings
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import decode_message, encode_message
 from pinfold.transport.envelope import Hello
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
 from tests.support.zmq_harness import LONG_TIMEOUTS, connect_raw_dealer, make_node_stat_request
@@ -114,7 +115,7 @@ def test_c103_hostile_messages_are_dropped_unexecuted(tmp_path: Path) -> None:
         assert len(server._inbound.list_links()) == 0
         foreign_peer = connect_raw_dealer(stack, server.address)
         foreign_peer.send(
-            encode_message(Hello("client/s", "1"), "client/s", store="another store")[0]
+            encode_message(Hello("client/s", "1", RELEASE), "client/s", store="another store")[0]
         )
         zmq_world.poll_transports_until_condition(
             server, until=lambda _: server.counters.problems.get("WrongStore")

@@ -198,7 +198,9 @@ def test_remote_client_of_the_benchmarks_keeps_its_tcp_connection(wires, memory)
 def test_client_logs_its_fallback_once_and_returns(wires, memory, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("pinfold.transport.socket_keeper.CHECK_S", 1_000)
     server = wires(ServerWire, memory=memory)
-    server._abstract_socket = evolve(server._abstract_socket, inode="another namespace")
+    server._listeners._abstract_socket = evolve(
+        server._listeners._abstract_socket, inode="another namespace"
+    )
     client = wires(ClientWire, "client/a")
     path = server.listen_in_folder(tmp_path / "sockets")
     (tmp_path / "sockets").rename(tmp_path / "away")

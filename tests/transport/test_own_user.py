@@ -156,7 +156,7 @@ def test_peer_that_the_kernel_does_not_know_has_no_owner(rule, stack):
 @pytest.mark.parametrize("kernel", ["sock_diag"], indirect=True)
 def test_closed_server_closes_its_table(kernel):
     with ServerWire(own_user_only=True) as server:
-        netlink = server._user_rule._table._netlink
+        netlink = server._admission.user_rule._table._netlink
     assert netlink.fileno() == -1
     assert server._router.socket.closed
 
@@ -361,7 +361,9 @@ def test_direct_socket_needs_more_than_the_routing_id(stack, family, user, sende
     routing_id = bytes(range(1, 19))
     send_query(open_zmtp(stack, server, 0, routing_id), "client/a")
     receive_senders(server)
-    listener = server._unix_listener if family == socket.AF_UNIX else server._tcp_listener
+    listener = (
+        server._listeners.unix.socket if family == socket.AF_UNIX else server._listeners.tcp.socket
+    )
     with act_as(user):
         sock = stack.enter_context(socket.socket(family))
         sock.connect(listener.getsockname())

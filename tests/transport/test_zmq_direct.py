@@ -16,6 +16,7 @@ from pinfold.transport.base import CannotBind
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.links import LinkState
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.waiting import wait_until
 from tests.support.zmq_harness import (
@@ -83,7 +84,7 @@ def test_server_out_of_file_descriptors_stays_on_zmq(
             self.accept_calls += 1
             raise_emfile()
 
-    server._unix_listener = full = ExhaustedListener(server._unix_listener)  # type: ignore[assignment]
+    server._listeners.unix.socket = full = ExhaustedListener(server._listeners.unix.socket)  # type: ignore[assignment]
     send_until_received(client, server, make_node_stat_request(1))
     assert full.accept_calls <= 1
 
@@ -94,18 +95,18 @@ def test_blocked_direct_port_falls_back_without_loss(
     wires: Callable[..., Any], firewall: str
 ) -> None:
     server = wires(ServerWire)
-    assert server._tcp_listener is not None
-    server._selector.unregister(server._tcp_listener.fileno())
+    assert server._listeners.tcp is not None
+    server._selector.unregister(server._listeners.tcp.socket.fileno())
     client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, plain_ms=250))
     with ExitStack() as stack:
         if firewall == "refuses":
-            server._tcp_listener.close()
+            server._listeners.tcp.socket.close()
         else:  # nothing accepts connections, and the listen backlog is full
-            server._tcp_listener.listen(0)
+            server._listeners.tcp.socket.listen(0)
             for _ in range(4):
                 waiting = stack.enter_context(socket.socket())
                 waiting.setblocking(False)
-                waiting.connect_ex(server._tcp_listener.getsockname())
+                waiting.connect_ex(server._listeners.tcp.socket.getsockname())
         for number in range(5):
             client.send(server.address, make_blocks(number, bytes(1 << 20)))
         assert [
@@ -121,9 +122,9 @@ def test_blocked_direct_port_falls_back_without_loss(
 def test_direct_socket_is_retried_after_server_restart(wires: Callable[..., Any]) -> None:
     server = wires(ServerWire)
     client = wires(ClientWire, "client/a")
-    assert server._tcp_listener is not None
-    server._selector.unregister(server._tcp_listener.fileno())
-    server._tcp_listener.close()
+    assert server._listeners.tcp is not None
+    server._selector.unregister(server._listeners.tcp.socket.fileno())
+    server._listeners.tcp.socket.close()
     client.send(server.address, make_node_stat_request(1))
     poll_until(client, server, until=make_message_count_condition(1))
     ((link, dealer),) = client._links.values()
@@ -212,7 +213,7 @@ def test_second_hello_closes_direct_socket_and_client_recovers(
     poll_until(client, server, until=make_message_count_condition(1))
     pipe = client._links[server.address][0].direct
     assert pipe is not None
-    pipe.send(bytes(encode_message(Hello(client.name, "another"), client.name)[0]))
+    pipe.send(bytes(encode_message(Hello(client.name, "another", RELEASE), client.name)[0]))
     poll_until(client, server, until=lambda _: pipe.is_closed)
     client.send(server.address, make_node_stat_request(1))
     assert poll_until(client, server, until=make_message_count_condition(1)) == [

@@ -24,6 +24,7 @@ from pinfold.transport.base import MIB, IdentityTaken, MisuseError, WireBusy, Wi
 from pinfold.transport.codec import decode_message, encode_message, pack_batch, split_batch
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
 from pinfold.transport.queues import PART_HEADER_BYTES, pack_payload_frame_header
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.open_files import read_descriptors
 from tests.support.waiting import WAIT_S, assert_is_prompt, wait_until
@@ -112,9 +113,9 @@ def test_peer_with_other_metadata_store_id_is_rejected_with_remedy(
 def test_connection_is_bound_to_handshake_identity(server: ServerWire) -> None:
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
-        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
         dealer.send(encode_message(make_node_stat_request(1), "client/y")[0])
-        dealer.send(encode_message(Hello("client/z", "2"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/z", "2", RELEASE), "client/x")[0])
         dealer.send(encode_message(make_node_stat_request(2), "client/x")[0])
         assert poll_until(server, until=make_message_count_condition(1)) == [
             ("client/x", make_node_stat_request(2))
@@ -197,7 +198,7 @@ def test_server_counts_malformed_frames_and_continues(
     ]
     with ExitStack() as stack:
         dealer = connect_raw_dealer(stack, server.address)
-        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
         for frames in bad:
             dealer.send_multipart(frames)
         poll_until(server, until=lambda _: sum(server.counters.problems.values()) == len(bad))

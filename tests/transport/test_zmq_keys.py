@@ -11,6 +11,7 @@ import zmq
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello, KeysAsked, Welcome
 from pinfold.transport.keys import Allowlist, KeyPair, decode_key, public_key_of, strip_public_key
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (  # noqa: F401
@@ -113,7 +114,7 @@ def test_keyless_client_cannot_reach_secured_server(
         )
         stack.callback(monitor.close, 0)
         dealer.connect(strip_public_key(server.address))
-        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
         poll_until(server, until=lambda _: monitor.poll(0))
         poll_until(server, until=lambda _: not server._router._unidentified)
     assert server.counters.bytes_received == 0
@@ -145,7 +146,7 @@ def test_identity_with_another_peers_key_is_rejected(cluster: AuthCluster, claim
             dealer.setsockopt(option, decode_key(key))
         dealer.connect(strip_public_key(server.address))
         name = f"{claimed}#{public_key_of(victim.name)}"
-        dealer.send(encode_message(Hello(name, "1"), name)[0])
+        dealer.send(encode_message(Hello(name, "1", RELEASE), name)[0])
         poll_until(server, until=lambda _: server.counters.problems.get("WrongSource"))
     assert len(server._inbound) == 0
     victim.send(server.address, make_node_stat_request())
@@ -294,7 +295,7 @@ def test_allowlist_is_not_sent_to_clients(
         server, "_send_control_message", lambda _, control: controls.append(control)
     )
     ((_, dealer),) = client._links.values()
-    for control in (KeysAsked(""), Hello(client.name, "x")):
+    for control in (KeysAsked(""), Hello(client.name, "x", RELEASE)):
         dealer.send(bytes(encode_message(control, client.name)[0]))
     poll_until(server, until=lambda _: controls)
     assert [type(control) for control in controls] == [Welcome]

@@ -22,6 +22,7 @@ from pinfold.transport import reactor as wire_module
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.sockets.context import default_context
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.launcher import slow_clock
@@ -60,7 +61,7 @@ def test_large_message_before_handshake_is_not_decoded(
         dealer.send(encode_message(query, "client/x")[0])
         poll_until(server, until=lambda _: server.counters.problems.get("Oversize"))
         assert decoded == []
-        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
         dealer.send(encode_message(query, "client/x")[0])
         assert poll_until(server, until=make_message_count_condition(1)) == [("client/x", query)]
 
@@ -70,7 +71,7 @@ def test_large_message_before_handshake_is_not_decoded(
 def test_flood_of_empty_frames_closes_only_that_socket(
     server: ServerWire, client: ClientWire, is_tcp: bool
 ) -> None:
-    listener = server._tcp_listener if is_tcp else server._unix_listener
+    listener = server._listeners.tcp.socket if is_tcp else server._listeners.unix.socket
     assert listener is not None
     with socket.socket(listener.family, socket.SOCK_STREAM) as unknown_peer:
         unknown_peer.connect(listener.getsockname())
@@ -118,7 +119,9 @@ def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -
         for number in range(4):
             stopped = connect_raw_dealer(stack, server.address)
             stopped.setsockopt(zmq.RCVHWM, 1)
-            stopped.send(encode_message(Hello(f"client/{number}", "1"), f"client/{number}")[0])
+            stopped.send(
+                encode_message(Hello(f"client/{number}", "1", RELEASE), f"client/{number}")[0]
+            )
         poll_until(server, until=lambda _: server.counters.greetings == 5)
         for number in range(100):
             for client in range(4):
@@ -193,7 +196,7 @@ def test_replaced_connection_causes_no_identity_clash(
         # ZeroMQ generates this socket's routing ID, as it does for a replaced connection.
         leftover = connect_raw_dealer(stack, server.address)
         for name in ("client/a", "client/b"):
-            leftover.send(encode_message(Hello(name, "1"), name)[0])
+            leftover.send(encode_message(Hello(name, "1", RELEASE), name)[0])
         poll_until(client, server, until=lambda _: server.counters.greetings > before)
     assert server.counters.problems == {}
 
@@ -270,13 +273,14 @@ from pinfold.transport.base import LIMITS
 from pinfold.transport.base import MIB
 from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
+from pinfold.transport.releases import RELEASE
 from pinfold.transport.zmq import ServerWire
 with ServerWire(limits=evolve(LIMITS, socket_frames=4)) as server:
     context = zmq.Context()
     peer = context.socket(zmq.DEALER)
     peer.setsockopt(zmq.RCVHWM, 1)
     peer.connect(server.address)
-    peer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+    peer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
     while not server.counters.greetings: server.poll(10)
     for number in range(100): server.send("client/x", LetGo("n", "t" * 100_000, number))
     for _ in range(40): peer.send(b"more than the server's queue takes")
