@@ -30,7 +30,7 @@ from pinfold.settings.cells import (
     find_cell,
     parse_cell_endpoints,
 )
-from pinfold.settings.schema import SPECS_BY_PATH, normalize_name
+from pinfold.settings.schema import normalize_name
 from pinfold.settings.site import SITE_ORIGIN, depends_on_cell
 from pinfold.settings.sources import (
     NAME_PATTERN,
@@ -39,6 +39,7 @@ from pinfold.settings.sources import (
     load,
     make_unknown_name_error,
 )
+from pinfold.settings.specs import SPECS_BY_PATH
 from pinfold.settings.units import parse_duration_ms, parse_rate, parse_size_bytes
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -1,20 +1,22 @@
 """The configuration schema of servers, clients, logging and shared stores."""
 
 from pinfold.settings.schema import (
-    CORE_CONFIGS,
     COUNT_MAX,
     NODE_DEFAULTS,
-    PROCESS_FIELDS,
-    SCHEMA,
-    STORE_SCHEMA,
     ClientSettings,
     DirectorySettings,
     NodeSettings,
-    SettingKind,
     Settings,
-    SettingSpec,
     StoreSettings,
     make_transport_limits,
+)
+from pinfold.settings.specs import (
+    CORE_CONFIGS,
+    PROCESS_FIELDS,
+    SCHEMA,
+    STORE_SCHEMA,
+    SettingKind,
+    SettingSpec,
 )
 
 __all__ = [

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from pinfold.settings.schema import SCHEMA, normalize_name
+from pinfold.settings.schema import normalize_name
+from pinfold.settings.specs import SCHEMA
 from pinfold.settings.units import parse_size_bytes
 
 _SHARD_MAX: Final = 4_095

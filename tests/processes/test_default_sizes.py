@@ -16,7 +16,7 @@ KEYS = [pinfold.Key("t", "m", "1", pinfold.Layout(), str(number), 1) for number 
 SMALL_DEFAULTS = """
 import sys
 from pinfold.cli import main
-from pinfold.settings.schema import SPECS_BY_PATH, STORE_SCHEMA
+from pinfold.settings.specs import SPECS_BY_PATH, STORE_SCHEMA
 
 for spec in SPECS_BY_PATH["node.ssd"], STORE_SCHEMA["capacity"]:
     object.__setattr__(spec, "default", 2**20)
