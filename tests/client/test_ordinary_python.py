@@ -12,12 +12,12 @@ from tests.support.waiting import wait_until
 KEY = pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
 PROGRAM = """
 import multiprocessing, signal, sys, threading, time
-import pinfold, pinfold.client.connection, pinfold.client.loop, pinfold.client.runner
+import pinfold, pinfold.client.base, pinfold.client.loop, pinfold.client.runner
 import pinfold.embed.closing
 from pinfold.backends.tiers.ssd import SsdTier
 
 # Any wait but that for the flush ends at once.
-pinfold.client.connection.CLOSE_MS = pinfold.client.loop.GRACE_MS = 0
+pinfold.client.base.CLOSE_MS = pinfold.client.loop.GRACE_MS = 0
 pinfold.client.runner.GRACE_MS = pinfold.embed.closing.GRACE_MS = 0
 
 class LateDisk(SsdTier):

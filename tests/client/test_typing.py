@@ -6,7 +6,7 @@ import re
 import attrs
 
 from pinfold import ClientConfig, Connection
-from pinfold.client.connection import CONNECTION_SETTINGS, GENERATED_FIELDS
+from pinfold.client.connecting import CONNECTION_SETTINGS, GENERATED_FIELDS
 from pinfold.client.options import ChainOptions, ClientOptions, PutOptions
 from pinfold.core import errors
 

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.client.connection import Connection, build_client_config
+from pinfold.client.connecting import build_client_config
+from pinfold.client.connection import Connection
 from pinfold.client.loop import LoopRunner
 from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
