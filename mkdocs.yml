@@ -75,6 +75,9 @@ nav:
       - specs/client.md
       - specs/embedding.md
       - specs/engines.md
+      - specs/vllm.md
+      - specs/sglang.md
+      - specs/transformers.md
       - specs/capacity.md
       - specs/traces.md
       - specs/lifecycle.md

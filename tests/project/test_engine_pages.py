@@ -33,7 +33,7 @@ def test_transformers_is_tested_in_the_version_that_make_installs():
 
 
 def test_specification_lists_every_transformers_type():
-    documented = set(find_in_file(r"`(\w+)`", "specs/engines.md"))
+    documented = set(find_in_file(r"`(\w+)`", "specs/transformers.md"))
     assert documented >= MODEL_TYPES | MULTIMODAL_TYPES | ADAPTER_TYPES
 
 
