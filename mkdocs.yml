@@ -72,6 +72,7 @@ nav:
       - specs/glossary.md
       - specs/protocol.md
       - specs/data_path.md
+      - specs/kv_paths.md
       - specs/client.md
       - specs/embedding.md
       - specs/engines.md

@@ -22,3 +22,10 @@ def test_reading_order_parts_exist() -> None:
     assert len(rows) == section.count("\n| ") - 1, "every row below the header must name a file"
     for file, parts in rows:
         assert set(re.findall(r"`(\w+)`", parts)) <= list_definitions(file), file
+
+
+def test_paths_of_kv_bytes_name_existing_code() -> None:
+    page = (ROOT / "specs" / "kv_paths.md").read_text(encoding="utf-8")
+    paths = re.findall(r"`(\w+/[\w/.]*)`", page)
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
