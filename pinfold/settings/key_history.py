@@ -1,9 +1,9 @@
 """A directory's own record that it has had access keys, and of the keys that are revoked.
 
-It is in the file `site` of the metadata folder, beside the entries of `site_identity.py`, because
-release 0.11 refuses other files there. The file's existence shows that the data had keys, and each
-entry `revoked:KEY:ROLE` outlasts any allowlist file. A restore replaces only the records, so it
-keeps this file, and a backup has a copy for a new host.
+It is in the file `site` of the metadata folder, beside the entries of `site_identity.py`. The
+file's existence shows that the data had keys, and each entry `revoked:KEY:ROLE` outlasts any
+allowlist file. A restore replaces only the records, so it keeps this file, and a backup has a copy
+for a new host.
 """
 
 from __future__ import annotations
