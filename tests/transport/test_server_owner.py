@@ -21,7 +21,7 @@ from tests.support.zmq_harness import poll_until
 
 REMOTE_SERVER = f"""
 import ctypes, os, socket, subprocess
-from pinfold.transport.server_owner import ServerOwnerRule
+from pinfold.transport import server_owner
 
 def configure(*commands):
     for command in commands:
@@ -39,7 +39,8 @@ client = socket.create_connection(("10.0.0.2", 7400))
 os.seteuid({OTHER_USER})
 server = listener.accept()
 os.seteuid(0)
-ServerOwnerRule().check_server(client)
+server_owner.ProcNet = None  # its read takes as long as the host has sockets
+server_owner.ServerOwnerRule().check_server(client)
 print("trusted")
 """
 
@@ -101,6 +102,29 @@ def test_server_without_a_known_owner_is_trusted(stack, monkeypatch, cause):
         monkeypatch.setattr(server_owner, "find_overflow_user", lambda: OTHER_USER)
 
     make_rule(stack).check_server(client)
+
+
+@NEEDS_ROOT
+def test_user_who_ran_sudo_is_trusted(stack, monkeypatch):
+    client, _ = connect_to_server_of(stack, OTHER_USER)
+    monkeypatch.setenv("SUDO_UID", str(OTHER_USER))
+    make_rule(stack).check_server(client)
+    monkeypatch.setenv("SUDO_UID", "")
+    with pytest.raises(UnknownKey):
+        make_rule(stack).check_server(client)
+
+
+@NEEDS_ROOT
+def test_local_address_without_a_local_socket_is_trusted(stack, monkeypatch):
+    """So it is if the kernel itself forwards a published port to a container."""
+    client, _ = connect_to_server_of(stack, OTHER_USER)
+    rule = make_rule(stack)
+    for table in (tcp_owners.SockDiag, tcp_owners.ProcNet):
+        monkeypatch.setattr(table, "find_peer_owner", lambda *_: None)
+    with pytest.raises(ConnectionResetError):
+        rule.check_server(client)
+    monkeypatch.setattr(tcp_owners.ProcNet, "lists_peer", lambda *_: False)
+    rule.check_server(client)
 
 
 def test_server_cannot_hide_its_owner_by_hanging_up(stack):
