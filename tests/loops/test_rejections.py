@@ -43,5 +43,6 @@ def test_version_mismatch_explains_silence_until_that_server_responds():
 
 def test_version_mismatch_fails_calls_only_before_the_first_contact():
     rejections = Rejections(("leader",))
+    assert reject(rejections, "leader", "BadBytes") is None
     assert reject(rejections, "leader", "WrongVersion", has_reached_directory=True) is None
     assert reject(rejections, "leader", "WrongVersion").reason == "Unreachable"

@@ -148,6 +148,11 @@ def test_new_store_beside_dotted_keys_takes_one_line(tmp_path):
     assert edited == text.replace('"/a"\n', '"/a"\nstores.cold = {path = "/c"}\n')
 
 
+def test_new_store_beside_sections_gets_a_section(tmp_path):
+    text = 'directory.eviction = "lfu"\n[stores.warm]\npath = "/a"\n'
+    assert "[stores.cold]" in edit(tmp_path, text, {"stores": "cold=/c"})
+
+
 def test_site_refuses_a_layout_that_an_edit_would_break(cli, file):
     text = file.read_text(encoding="utf-8")
     commas_first = '[\n"a/n1" # one\n, "b/n2" # two\n]'
