@@ -72,9 +72,13 @@ nav:
       - specs/glossary.md
       - specs/protocol.md
       - specs/data_path.md
+      - specs/kv_paths.md
       - specs/client.md
       - specs/embedding.md
       - specs/engines.md
+      - specs/vllm.md
+      - specs/sglang.md
+      - specs/transformers.md
       - specs/capacity.md
       - specs/traces.md
       - specs/lifecycle.md

@@ -65,7 +65,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "transitions": {"pinfold"},
     "triton": {"backends", "pinfold"},
     "vllm": {"pinfold"},
-    "cryptography": {"transport"},
+    "cryptography": {"transport", "pinfold"},
     "xxhash": {"backends"},
     "zlib_ng": {"backends"},
     "zmq": {"transport"},
@@ -83,6 +83,7 @@ MULTI_MODULE_LIBRARIES = {
     "sglang": "pinfold/engines/sglang/",
     "vllm": ("pinfold/engines/vllm/", "pinfold/engines/lmcache/connector.py"),
     "click": "pinfold/cli/",
+    "zmq": "transport/sockets/",
     "transformers": (
         "pinfold/engines/transformers/",
         "pinfold/workloads/traces/prompts.py",
