@@ -177,7 +177,7 @@ def run_check_command(
 
     Exit codes: 0 passed, 1 a mutant survived, coverage is too low or `sometimes` never holds,
     3 incomplete (limit reached), 11 deadlock, 12 invariant violated, 13 quiescence or goal
-    unreachable, or `eventually` violated.
+    unreachable, or `eventually` or `eventually_always` violated.
     """
     if target and ":" in target and not target.lower().endswith(".toml"):
         if any((worlds, every, deep, mutant, mutants, scenario, itf, coverage is not None)):

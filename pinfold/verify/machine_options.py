@@ -12,10 +12,21 @@ from attrs import define
 from pinfold.verify.machine_states import BadMachine, identify_value
 
 STATES_MAX: Final = 100_000
+OPTION_NAMES: Final = (
+    "deadlocks",
+    "goal",
+    "sometimes",
+    "eventually",
+    "eventually_always",
+    "fair",
+    "strongly_fair",
+    "initial_states",
+)
+"""The keys of a module's `check_options`."""
 
 
 class Condition(NamedTuple):
-    """A function of `sometimes` or `eventually`, and its name in a verdict."""
+    """A function of a property, and its name in a verdict."""
 
     name: str
     function: Callable[[Any], Any]
@@ -27,6 +38,10 @@ class Eventuality(NamedTuple):
     premise: Condition | None
     goal: Condition
 
+    @property
+    def name(self) -> str:
+        return f"{self.goal.name} after {self.premise.name}" if self.premise else self.goal.name
+
 
 @define(frozen=True)
 class MachineOptions:
@@ -37,15 +52,34 @@ class MachineOptions:
     goal: Any
     sometimes: list[Condition]
     eventually: list[Eventuality]
+    eventually_always: list[Condition]
     fair: Any
+    strongly_fair: Any
     initial_states: list[Any] | None
     states_max: int
     steps_max: int
     """The most steps of one state, or initial states, that are read from a generator."""
 
+    @property
+    def assumes_fairness(self) -> bool:
+        return bool(self.eventually or self.eventually_always)
+
     def list_conditions(self) -> list[Condition]:
-        """Return those of `sometimes`, and each premise and goal of `eventually`."""
-        return [*self.sometimes, *(each for pair in self.eventually for each in pair if each)]
+        """Return those of `sometimes` and `eventually_always`, and each part of `eventually`."""
+        parts = [each for pair in self.eventually for each in pair if each]
+        return [*self.sometimes, *self.eventually_always, *parts]
+
+    def name_properties(self) -> dict[str, list[str]]:
+        """Return the names of the functions of each argument that states a property."""
+        names = {
+            "invariants": [each.name for each in _name_conditions(self.invariants, "invariants")],
+            "deadlocks": ["none"] if self.deadlocks else [],
+            "goal": [_name_condition(self.goal, "goal").name] if self.goal else [],
+            "sometimes": [each.name for each in self.sometimes],
+            "eventually": [each.name for each in self.eventually],
+            "eventually_always": [each.name for each in self.eventually_always],
+        }
+        return {argument: functions for argument, functions in names.items() if functions}
 
     def list_predicates(self) -> list[Any]:
         """Return all functions that receive a state."""
@@ -53,15 +87,21 @@ class MachineOptions:
 
     def is_fair(self, label: str) -> bool:
         """Return whether the steps with this label are weakly fair."""
-        if self.fair is None:
-            return True
-        try:
-            verdict = self.fair(label)
-        except Exception as error:
-            raise BadMachine(f"`fair` raises {error!r} for the label {label!r}") from error
-        if verdict not in (True, False):
-            raise BadMachine(f"`fair` must return True or False, not {verdict!r:.80} for {label!r}")
-        return bool(verdict)
+        return self.fair is None or _ask_about_label(self.fair, "fair", label)
+
+    def is_strongly_fair(self, label: str) -> bool:
+        function = self.strongly_fair
+        return function is not None and _ask_about_label(function, "strongly_fair", label)
+
+
+def _ask_about_label(function: Any, name: str, label: str) -> bool:
+    try:
+        verdict = function(label)
+    except Exception as error:
+        raise BadMachine(f"`{name}` raises {error!r} for the label {label!r}") from error
+    if verdict not in (True, False):
+        raise BadMachine(f"`{name}` must return True or False, not {verdict!r:.80} for {label!r}")
+    return bool(verdict)
 
 
 def read_options(
@@ -72,14 +112,19 @@ def read_options(
     goal: Any = None,
     sometimes: Any = (),
     eventually: Any = (),
+    eventually_always: Any = (),
     fair: Any = None,
+    strongly_fair: Any = None,
     initial_states: Any = None,
 ) -> MachineOptions:
     """Validate the arguments, and read each generator once. Raises `BadMachine`."""
-    if callable(deadlocks) or not (goal is None or callable(goal)):
+    if deadlocks not in (True, False, None) or not (goal is None or callable(goal)):
         raise BadMachine("`deadlocks` must be True or False, and `goal` a function")
-    if not (fair is None or callable(fair)):
-        raise BadMachine('`fair` must be a function of a label, as in `lambda x: x != "crash"`')
+    for name, function in (("fair", fair), ("strongly_fair", strongly_fair)):
+        if not (function is None or callable(function)):
+            raise BadMachine(
+                f'`{name}` must be a function of a label, as in `lambda x: x != "crash"`'
+            )
     if not isinstance(max_states, Integral):
         raise BadMachine(f"`max_states` must be an integer, not {max_states!r:.80}")
     states_max = int(max_states)
@@ -88,12 +133,11 @@ def read_options(
         invariants=_read_functions(invariants, "invariants"),
         deadlocks=deadlocks,
         goal=goal,
-        sometimes=[
-            _name_condition(function, f"sometimes[{index}]")
-            for index, function in enumerate(_read_functions(sometimes, "sometimes"))
-        ],
+        sometimes=_name_conditions(sometimes, "sometimes"),
         eventually=_read_eventualities(eventually),
+        eventually_always=_name_conditions(eventually_always, "eventually_always"),
         fair=fair,
+        strongly_fair=strongly_fair,
         initial_states=_read_initial_states(initial_states, steps_max),
         states_max=states_max,
         steps_max=steps_max,
@@ -124,6 +168,11 @@ def _read_functions(values: Any, name: str) -> list[Any]:
 def _name_condition(function: Any, place: str) -> Condition:
     name = getattr(function, "__name__", "<lambda>")
     return Condition(place if name == "<lambda>" else name, function)
+
+
+def _name_conditions(values: Any, name: str) -> list[Condition]:
+    functions = _read_functions(values, name)
+    return [_name_condition(each, f"{name}[{index}]") for index, each in enumerate(functions)]
 
 
 def _is_pair(value: Any) -> bool:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 from attrs import define, field
 
 from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.machine_states import describe_change
+
+LISTED_LABELS_MAX: Final = 40
+"""The labels of one kind of fairness that a transcript names."""
 
 
 @define(frozen=True)
@@ -32,8 +35,8 @@ class MachineResult:
 
     outcome: str
     """FINE, SAFETY (an invariant failed or the code raised), DEADLOCK, VACUOUS (no state
-    satisfies a function of `sometimes`), LIVENESS (`eventually` is violated, or the goal is
-    unreachable) or INCOMPLETE (a limit was reached)."""
+    satisfies a function of `sometimes`), LIVENESS (`eventually` or `eventually_always` is violated,
+    or the goal is unreachable) or INCOMPLETE (a limit was reached)."""
     what: str
     states: int
     steps: list[str]
@@ -48,6 +51,14 @@ class MachineResult:
     `steps[cycle_start:]` repeat forever. None if the counterexample has no cycle."""
     examples: list[MachineExample] = field(factory=list)
     """An example for each function of `sometimes`, in order. Empty unless `passed`."""
+    checked: dict[str, list[str]] = field(factory=dict)
+    """The names of the properties, by the argument that states them. Empty unless `passed`."""
+    weakly_fair: list[str] = field(factory=list)
+    """The labels that a pass of `eventually` or `eventually_always` took to be only weakly fair."""
+    strongly_fair: list[str] = field(factory=list)
+    """Those that it took to be strongly fair."""
+    unfair: list[str] = field(factory=list)
+    """The other labels that it has seen."""
 
     @property
     def passed(self) -> bool:
@@ -77,9 +88,20 @@ class MachineResult:
         if self.cycle_start is not None:
             lines.insert(self.cycle_start + 1, "cycle:")
         lines += map(str, self.examples)
+        lines += [f"checked {kind}: {', '.join(names)}" for kind, names in self.checked.items()]
+        lines += _format_labels("weakly fair", self.weakly_fair)
+        lines += _format_labels("strongly fair", self.strongly_fair)
+        lines += _format_labels("not fair", self.unfair)
         if self.unfired:
             lines.append(f"never fired: {', '.join(self.unfired)}")
         return "\n".join([*lines, f"{self.outcome}: {self.what}"])
+
+
+def _format_labels(title: str, labels: list[str]) -> list[str]:
+    listed = labels[:LISTED_LABELS_MAX]
+    if omitted := len(labels) - len(listed):
+        listed.append(f"and {omitted:,} more")
+    return [f"{title}: {', '.join(listed)}"] if labels else []
 
 
 def _escape(text: str) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from attrs import define
 
 from pinfold.verify.checker.search import CheckOutcome
-from pinfold.verify.machine_heap import Heap
+from pinfold.verify.machine_heap import Heap, is_library
 from pinfold.verify.machine_liveness import Step
 from pinfold.verify.machine_options import Condition, MachineOptions
 from pinfold.verify.machine_states import MARSHAL_VERSION, BadMachine, Freezer
@@ -77,7 +77,7 @@ class MachineSearch:
         """For each label, a state in which that step is enabled."""
         self.targets: list[list[int]] = []
         self.labels: list[list[str]] = []
-        """The label of each step in `targets`. Only `eventually` needs and fills these lists."""
+        """The label of each step in `targets`. Only a check with fairness fills these lists."""
         self._conditions = problem.options.list_conditions()
         self._truths: list[tuple[bool, ...]] = []
         """For each state, the value of each condition."""
@@ -94,7 +94,7 @@ class MachineSearch:
         self._layouts: dict[int, set[Any]] = {}
         self._variants: list[tuple[int, Any]] = []
         self._steps_max = problem.options.steps_max
-        self._keeps_labels = bool(problem.options.eventually)
+        self._keeps_labels = problem.options.assumes_fairness
 
     def run(self) -> SearchStopped | None:
         """Return the verdict, or None if it is FINE. Raises `LayoutMatters`."""
@@ -324,8 +324,14 @@ def _get_name(predicate: Any) -> str:
 
 
 def _report_exception(name: str, error: Exception, number: int, step: str = "") -> SearchStopped:
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    what = f"{name}: {error!r} at {frame.filename}, line {frame.lineno}"
+    places = list(traceback.walk_tb(error.__traceback__))
+    own = [(frame, line) for frame, line in places if not is_library(frame.f_globals)]
+    # Generated code, such as a dataclass's `__init__`, has the user's globals but no file.
+    in_files = [
+        (frame, line) for frame, line in own if not frame.f_code.co_filename.startswith("<")
+    ]
+    frame, line = (in_files or own or places)[-1]
+    what = f"{name}: {error!r} at {frame.f_code.co_filename}, line {line}"
     return SearchStopped(CheckOutcome.SAFETY, what, number, step)
 
 

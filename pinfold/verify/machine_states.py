@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import re
 from collections.abc import Container
 from enum import Enum, EnumType
 from marshal import dumps
@@ -24,6 +26,7 @@ NAMED_TYPES: Final = (type, Enum, ModuleType, CodeType)
 MARSHAL_VERSION: Final = 2
 """The last format that depends only on values and types, and not on reference counts."""
 
+_DEFAULT_REPR: Final = re.compile(r"<[\w.<>]+ object at 0x([0-9a-fA-F]+)>")
 _EXACT: Final = frozenset({str, int, type(None)})
 """Values of these types are equal only if they behave alike, unlike `1`, `1.0` and `True`."""
 _are_exact = _EXACT.issuperset
@@ -59,8 +62,13 @@ class Freezer:
         self._has_objects = False
         try:
             return self._convert(state), tuple(self._layout)
-        except (TypeError, RecursionError) as error:
+        except TypeError as error:
             raise BadMachine(f"a state must be plain data without cycles: {error}") from None
+        except RecursionError:
+            raise BadMachine(
+                "a state must be plain data without cycles, but one is nested too deeply: bound "
+                "any value that contains its predecessor"
+            ) from None
 
     def is_marshal_exact(self) -> bool:
         """Return whether `marshal` identifies the last state. It cannot tell which equal parts
@@ -144,11 +152,58 @@ def describe_change(before: Any, after: Any) -> str:
     """Describe the fields that differ between two states, or the second if it has no fields."""
     old, new = _list_fields(before), _list_fields(after)
     changed = [
-        f"{name}={value!r}"
+        f"{name}={format_value(value)}"
         for name, value in new.items()
         if name not in old or identify_value(old[name]) != identify_value(value)
     ]
-    return ", ".join(changed) or repr(after)
+    return ", ".join(changed) or format_value(after)
+
+
+def format_value(value: Any, outer: tuple[int, ...] = ()) -> str:
+    """Return `repr(value)`, with the fields of each object that would print only its address.
+
+    `outer` has the IDs of the objects whose fields are being formatted.
+    """
+
+    def format_object(match: re.Match[str]) -> str:
+        found = _find_part(value, int(match[1], 16))
+        if found is None:
+            return match[0]
+        if id(found) in outer:
+            return "..."
+        fields = [
+            f"{name}={format_value(each, (*outer, id(found)))}"
+            for name, each in _list_attributes(found).items()
+        ]
+        return f"{type(found).__name__}({', '.join(fields)})"
+
+    return _DEFAULT_REPR.sub(format_object, repr(value))
+
+
+def _find_part(value: Any, address: int) -> Any:
+    """Return the object with this ID among a value's data, or None."""
+    parts = [value]
+    seen = {id(value)}
+    for part in parts:
+        if id(part) == address:
+            return part
+        if not (callable(part) or isinstance(part, NAMED_TYPES)):
+            new = {id(each): each for each in gc.get_referents(part) if id(each) not in seen}
+            seen.update(new)
+            parts += new.values()
+    return None
+
+
+def _list_attributes(value: Any) -> dict[str, Any]:
+    """Return an object's data, from its dictionary and its slots."""
+    state: Any = object.__getstate__(value)
+    tables = state if isinstance(state, tuple) else [state]
+    return {
+        name: each
+        for table in filter(None, tables)
+        for name, each in table.items()
+        if not callable(each)
+    }
 
 
 def _list_fields(state: Any) -> dict[Any, Any]:

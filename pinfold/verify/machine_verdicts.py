@@ -5,8 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.verify.checker.search import CheckOutcome
-from pinfold.verify.machine_liveness import FairGraph, Lasso, Step, find_lasso
-from pinfold.verify.machine_options import Condition, Eventuality
+from pinfold.verify.machine_liveness import (
+    FairGraph,
+    Lasso,
+    Step,
+    find_lasso,
+    find_recurring_failure,
+)
+from pinfold.verify.machine_options import Condition
 from pinfold.verify.machine_replay import confirm_verdict, replay_path
 from pinfold.verify.machine_results import MachineExample, MachineResult
 from pinfold.verify.machine_search import MachineSearch, SearchStopped
@@ -23,10 +29,13 @@ def find_verdict(search: MachineSearch) -> MachineResult:
     confirm_verdict(search, stop)
     if stop:
         return _report_stop(search, stop)
-    for check in (_check_sometimes, _check_eventually):
-        if (failure := check(search)) is not None:
-            return failure
-    return _report_pass(search)
+    if (failure := _check_sometimes(search)) is not None:
+        return failure
+    labels = list(dict.fromkeys(label for labels in search.labels for label in labels))
+    graph = _build_fair_graph(search, labels)
+    if (failure := _check_liveness(search, graph)) is not None:
+        return failure
+    return _report_pass(search, graph, labels)
 
 
 def _report_stop(search: MachineSearch, stop: SearchStopped) -> MachineResult:
@@ -56,33 +65,49 @@ def _check_sometimes(search: MachineSearch) -> MachineResult | None:
     return MachineResult(CheckOutcome.VACUOUS.name, what, count, [], [], _list_unfired(search))
 
 
-def _check_eventually(search: MachineSearch) -> MachineResult | None:
+def _build_fair_graph(search: MachineSearch, labels: list[str]) -> FairGraph:
     options = search.problem.options
-    labels = dict.fromkeys(label for labels in search.labels for label in labels)
-    fair_labels = set(filter(options.is_fair, labels))
-    graph = FairGraph(search.labels, search.targets, search.initial_count, fair_labels)
-    for eventuality in options.eventually:
-        premise = search.list_truths(eventuality.premise) if eventuality.premise else None
-        lasso = find_lasso(graph, premise, search.list_truths(eventuality.goal))
-        if lasso is None:
-            continue
-        path = lasso.prefix + lasso.cycle
-        replay_path(search, lasso.start, path)
-        return MachineResult(
-            CheckOutcome.LIVENESS.name,
-            _describe_lasso(graph, eventuality, lasso),
-            len(search.states),
-            [step.label for step in path],
-            _build_trace(search, lasso.start, path),
-            cycle_start=len(lasso.prefix) if lasso.cycle else None,
-        )
+    strong_labels = set(filter(options.is_strongly_fair, labels))
+    fair_labels = strong_labels.union(filter(options.is_fair, labels))
+    return FairGraph(
+        search.labels, search.targets, search.initial_count, fair_labels, strong_labels
+    )
+
+
+def _check_liveness(search: MachineSearch, graph: FairGraph) -> MachineResult | None:
+    options = search.problem.options
+    for premise, goal in options.eventually:
+        due = search.list_truths(premise) if premise else None
+        if lasso := find_lasso(graph, due, search.list_truths(goal)):
+            what = f"{goal.name}: never holds"
+            if premise:
+                what += f" after {premise.name} at step {lasso.premise_step}"
+            return _report_lasso(search, graph, lasso, what)
+    for condition in options.eventually_always:
+        holds = search.list_truths(condition)
+        if lasso := find_recurring_failure(graph, holds):
+            states = [lasso.start, *(step.target for step in lasso.prefix + lasso.cycle)]
+            step = [holds[state] for state in states].index(False, len(lasso.prefix))
+            return _report_lasso(search, graph, lasso, f"{condition.name}: is false at step {step}")
     return None
 
 
-def _describe_lasso(graph: FairGraph, eventuality: Eventuality, lasso: Lasso) -> str:
-    what = f"{eventuality.goal.name}: never holds"
-    if eventuality.premise:
-        what += f" after {eventuality.premise.name} at step {lasso.premise_step}"
+def _report_lasso(
+    search: MachineSearch, graph: FairGraph, lasso: Lasso, what: str
+) -> MachineResult:
+    path = lasso.prefix + lasso.cycle
+    replay_path(search, lasso.start, path)
+    return MachineResult(
+        CheckOutcome.LIVENESS.name,
+        _describe_lasso(graph, lasso, what),
+        len(search.states),
+        [step.label for step in path],
+        _build_trace(search, lasso.start, path),
+        cycle_start=len(lasso.prefix) if lasso.cycle else None,
+    )
+
+
+def _describe_lasso(graph: FairGraph, lasso: Lasso, what: str) -> str:
     if lasso.cycle:
         first = len(lasso.prefix) + 1
         return f"{what}; steps {first} to {len(lasso.prefix + lasso.cycle)} can repeat forever"
@@ -95,7 +120,7 @@ def _describe_lasso(graph: FairGraph, eventuality: Eventuality, lasso: Lasso) ->
     return f"{what}; the execution stops, as no step changes the state"
 
 
-def _report_pass(search: MachineSearch) -> MachineResult:
+def _report_pass(search: MachineSearch, graph: FairGraph, labels: list[str]) -> MachineResult:
     models = search.problem.models
     if not any(search.targets):
         remedy = "`successors` must yield (label, next state) for the initial state"
@@ -110,8 +135,19 @@ def _report_pass(search: MachineSearch) -> MachineResult:
     if models and models.has_automatic_triggers:
         what += "; automatic to_STATE triggers were not tried"
     examples = [_find_example(search, each) for each in search.problem.options.sometimes]
+    weak_labels = graph.fair_labels - graph.strong_labels
     return MachineResult(
-        CheckOutcome.FINE.name, what, count, [], [], _list_unfired(search), examples=examples
+        CheckOutcome.FINE.name,
+        what,
+        count,
+        steps=[],
+        trace=[],
+        unfired=_list_unfired(search),
+        examples=examples,
+        checked=search.problem.options.name_properties(),
+        weakly_fair=[label for label in labels if label in weak_labels],
+        strongly_fair=[label for label in labels if label in graph.strong_labels],
+        unfair=[label for label in labels if label not in graph.fair_labels],
     )
 
 

@@ -6,23 +6,21 @@ import gc
 import os
 import runpy
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from pinfold.verify.input_files import check_python_file
+from pinfold.verify.machine_files import refuse_skipped_properties
 from pinfold.verify.machine_heap import Heap
-from pinfold.verify.machine_options import STATES_MAX, MachineOptions, read_options
+from pinfold.verify.machine_options import OPTION_NAMES, STATES_MAX, MachineOptions, read_options
 from pinfold.verify.machine_results import MachineResult
 from pinfold.verify.machine_search import LayoutMatters, MachineProblem, MachineSearch
 from pinfold.verify.machine_states import BadMachine
 from pinfold.verify.machine_triggers import Models, find_machines, is_machine
 from pinfold.verify.machine_verdicts import find_verdict
-
-OPTION_NAMES: Final = ("deadlocks", "goal", "sometimes", "eventually", "fair", "initial_states")
-"""The keys of a module's `check_options`."""
 
 Predicate = Callable[[Any], bool]
 ProgressHook = Callable[[int], object]
@@ -39,7 +37,9 @@ def check_machine(
     goal: Predicate | None = None,
     sometimes: Iterable[Predicate] = (),
     eventually: Iterable[Predicate | tuple[Predicate, Predicate]] = (),
+    eventually_always: Iterable[Predicate] = (),
     fair: Callable[[str], bool] | None = None,
+    strongly_fair: Callable[[str], bool] | None = None,
     initial_states: Iterable[Any] | None = None,
 ) -> MachineResult:
     """Check every reachable state of your own state machine, and find the shortest counterexample.
@@ -53,8 +53,10 @@ def check_machine(
     hold in some state.
 
     Every fair execution must reach each function of `eventually`: from its start or, for a pair
-    `(premise, function)`, from each state that satisfies the premise. `fair(label)` returns whether
-    the steps with that label are weakly fair. By default, all are.
+    `(premise, function)`, from each state that satisfies the premise. It must also end up in states
+    that all satisfy each function of `eventually_always`. `fair(label)` returns whether the steps
+    with that label are weakly fair. By default, all are. `strongly_fair(label)` returns whether
+    they are strongly fair, whatever `fair` returns. By default, none is.
 
     `initial_states` replaces `initial` with several states. Beside a `transitions.Machine`, it
     lists states of that machine, or dictionaries of its model's attributes.
@@ -66,7 +68,9 @@ def check_machine(
         goal=goal,
         sometimes=sometimes,
         eventually=eventually,
+        eventually_always=eventually_always,
         fair=fair,
+        strongly_fair=strongly_fair,
         initial_states=initial_states,
     )
     return _run_check(initial, successors, options, on_progress=None)
@@ -92,8 +96,8 @@ def _refuse_bad_combination(initial: Any, successors: Any, options: MachineOptio
         raise BadMachine("pass an initial state and `successors`, or only a transitions.Machine")
     if not (options.deadlocks or any(options.list_predicates())):
         raise BadMachine(
-            "nothing to check: pass one or more functions in `invariants`, `sometimes` or "
-            "`eventually`"
+            "nothing to check: pass one or more functions in `invariants`, `sometimes`, "
+            "`eventually` or `eventually_always`"
         )
 
 
@@ -167,16 +171,18 @@ def check_loaded_module(
     max_states: int = STATES_MAX,
     on_progress: ProgressHook | None = None,
 ) -> MachineResult:
-    """Check the variable `name` among a module's `names`. Prints warnings to standard error."""
+    """Check the variable `name` among a module's `names`. Raises `BadMachine`."""
     options = names.get("check_options", {})
-    if not isinstance(options, dict) or options.keys() - OPTION_NAMES:
-        raise BadMachine(f"`check_options` must be a dictionary with {', '.join(OPTION_NAMES)}")
+    expected = f"`check_options` must be a dictionary with {', '.join(OPTION_NAMES)}"
+    if not isinstance(options, dict):
+        raise BadMachine(expected)
+    if unknown := [key for key in options if key not in OPTION_NAMES]:
+        raise BadMachine(f"{expected}, but has {unknown[0]!r}")
     if name in names and "successors" not in names and not is_machine(names[name]):
         names = names | {name: _find_machine_of_model(names[name]) or names[name]}
-    for unused in _list_unused_options(names, options):
-        print(f"pinfold: `{unused}` is not checked: put it in `check_options`", file=sys.stderr)
+    refuse_skipped_properties(names, name)
     needed = [name]
-    if not options.keys() & {"sometimes", "eventually"}:
+    if not options.keys() & {"sometimes", "eventually", "eventually_always"}:
         needed.append("invariants")
     if not is_machine(names.get(name)):
         needed.append("successors")
@@ -197,27 +203,3 @@ def check_loaded_module(
 def _find_machine_of_model(model: Any) -> Any:
     """Return the `transitions.Machine` that has this model, or None."""
     return next((each for each in find_machines(model) if id(model) in map(id, each.models)), None)
-
-
-def _list_unused_options(names: dict[str, Any], options: dict[str, Any]) -> list[str]:
-    """Return the variables that are named like an option, and that the check does not receive."""
-    used = {
-        id(each)
-        for each in _flatten(
-            [options.get("goal"), options.get("sometimes"), options.get("eventually")]
-        )
-    }
-    return [
-        name
-        for name in OPTION_NAMES
-        if name in names and name not in options and id(names[name]) not in used
-    ]
-
-
-def _flatten(values: Iterable[Any]) -> Iterator[Any]:
-    """Yield each function among nested lists and tuples."""
-    for value in values:
-        if isinstance(value, list | tuple):
-            yield from _flatten(value)
-        elif callable(value):
-            yield value

@@ -4,7 +4,8 @@ The judge shares no code or algorithm with `check_machine`: it tries every close
 """
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 
 from transitions import Machine
 
@@ -21,6 +22,9 @@ class DrawnMachine:
     fair: frozenset[str]
     premise: frozenset[int] | None
     goal: frozenset[int]
+    strong: frozenset[str] = frozenset()
+    must_stay: bool = False
+    """Whether the property is `eventually_always`."""
 
     def list_steps(self, state):
         return [(label, target) for source, label, target in self.edges if source == state]
@@ -35,8 +39,10 @@ class DrawnMachine:
         def premise(state):
             return read_state(state) in self.premise
 
+        kind = "eventually_always" if self.must_stay else "eventually"
         return {
-            "eventually": [goal if self.premise is None else (premise, goal)],
+            kind: [goal if self.premise is None else (premise, goal)],
+            "strongly_fair": self.strong.__contains__ if self.strong else None,
             "fair": None if self.fair == set(LABELS) else self.fair.__contains__,
         }
 
@@ -63,6 +69,16 @@ def draw_machine(seed, is_deterministic=False):
     )
 
 
+def draw_machine_with_strong_fairness(seed, is_deterministic=False):
+    drawn = draw_machine(seed, is_deterministic)
+    rng = random.Random(f"strong {seed}")
+    drawn = replace(drawn, strong=frozenset(rng.sample(LABELS, rng.randint(1, 3))))
+    if rng.random() < 0.5:
+        return drawn
+    goal = frozenset(range(drawn.size)) - drawn.goal
+    return replace(drawn, must_stay=True, premise=None, goal=goal)
+
+
 def check_as_successors(drawn):
     """Return the result of `check_machine`, and the states of its trace."""
     result = check_machine(
@@ -80,23 +96,38 @@ def check_as_transitions(drawn):
     return result, [int(fields["state"]) for fields in result.trace]
 
 
+def is_fair_violation(drawn, states, taken):
+    """Return whether it is fair, and wrong, to repeat these states and labels forever."""
+    for label in (drawn.fair | drawn.strong) - taken:
+        quantifier = any if label in drawn.strong else all
+        if quantifier(drawn.is_enabled(label, state) for state in states):
+            return False
+    return not drawn.goal.issuperset(states) if drawn.must_stay else drawn.goal.isdisjoint(states)
+
+
+@cache
 def can_avoid_goal_forever(drawn, anchor):
-    """Return whether a fair walk without the goal leads from a state back to it, or stays there."""
-
-    def list_disabled(state):
-        return frozenset(label for label in drawn.fair if not drawn.is_enabled(label, state))
-
-    walks = [(anchor, list_disabled(anchor))]  # where a walk ends, and the actions that it excuses
-    for state, excused in walks:
+    """Return whether a violating walk leads from a state back to it, or stays there."""
+    if not drawn.must_stay and anchor in drawn.goal:
+        return False
+    walks = [(anchor, frozenset([anchor]), frozenset())]  # a walk's end, its states and its labels
+    seen = set(walks)
+    for state, states, taken in walks:
+        if state == anchor and is_fair_violation(drawn, states, taken):
+            return True
         for label, target in drawn.list_steps(state):
-            walk = target, excused | list_disabled(target) | ({label} & drawn.fair)
-            if target != state and target not in drawn.goal and walk not in walks:
+            walk = target, states | {target}, taken | {label}
+            may_recur = drawn.must_stay or target not in drawn.goal
+            if target != state and may_recur and walk not in seen:
+                seen.add(walk)
                 walks.append(walk)
-    return (anchor, drawn.fair) in walks
+    return False
 
 
 def is_goal_due(drawn, states):
     """Return whether the goal is still due after these states."""
+    if drawn.must_stay:
+        return True
     if drawn.premise is None:
         return drawn.goal.isdisjoint(states)
     return any(

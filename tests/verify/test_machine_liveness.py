@@ -1,4 +1,4 @@
-"""`check_machine(eventually=...)` against a brute-force search and a published protocol."""
+"""Liveness in `check_machine` against a brute-force search and published protocols."""
 
 from collections import Counter
 from itertools import product
@@ -16,25 +16,27 @@ def assert_is_fair_counterexample(drawn, result, states):
     start = len(result.steps) if result.cycle_start is None else result.cycle_start
     forever = states[start:]
     assert forever[0] == forever[-1]
-    assert drawn.goal.isdisjoint(forever)
     assert drawn_machines.is_goal_due(drawn, states[: start + 1])
     moves = zip(forever[:-1], result.steps[start:], forever[1:], strict=True)
     taken = {label for source, label, target in moves if source != target}
-    for label in drawn.fair - taken:
-        assert not all(drawn.is_enabled(label, state) for state in forever)
+    assert drawn_machines.is_fair_violation(drawn, forever, taken)
     assert start == drawn_machines.find_shortest_prefix(drawn)
     printed = str(result).partition("cycle:\n")[2].splitlines()[:-1]
     assert [line[5:].partition(":")[0] for line in printed] == result.steps[start:]
 
 
 @pytest.mark.parametrize(
-    ("check", "count"),
-    [(drawn_machines.check_as_successors, 400), (drawn_machines.check_as_transitions, 60)],
+    ("check", "draw", "count"),
+    [
+        (drawn_machines.check_as_successors, drawn_machines.draw_machine, 400),
+        (drawn_machines.check_as_transitions, drawn_machines.draw_machine, 60),
+        (drawn_machines.check_as_successors, drawn_machines.draw_machine_with_strong_fairness, 240),
+    ],
 )
-def test_eventually_agrees_with_brute_force(check, count):
+def test_liveness_agrees_with_brute_force(check, count, draw):
     kinds = Counter()
     for seed in range(count):
-        drawn = drawn_machines.draw_machine(seed, check is drawn_machines.check_as_transitions)
+        drawn = draw(seed, check is drawn_machines.check_as_transitions)
         result, states = check(drawn)
         is_live = drawn_machines.find_shortest_prefix(drawn) is None
         assert result.outcome == ("FINE" if is_live else "LIVENESS"), drawn

@@ -40,6 +40,7 @@ def test_sometimes_gives_the_shortest_example_of_each_function():
     assert str(result) == (
         "example of is_nine:\n  0  start: 0\n  1  c: 9\n"
         "example of sometimes[1]:\n  0  start: 0\n"
+        "checked sometimes: is_nine, sometimes[1]\n"
         "FINE: no violation in all 3 states"
     )
 
@@ -142,11 +143,15 @@ def test_pass_says_what_was_not_tried():
     steps = [["go", "a", "b"], ["back", "c", "a"]]
     machine = Machine(states=["a", "b", "c"], initial="a", transitions=steps)
     assert str(check_machine(machine, invariants=[holds])) == (
+        "checked invariants: holds\n"
         "never fired: back\n"
         "FINE: no violation in all 2 states; automatic to_STATE triggers were not tried"
     )
     machine = Machine(states=["a", "b"], initial="a", transitions=steps[:1], auto_transitions=False)
-    assert str(check_machine(machine, invariants=[holds])) == "FINE: no violation in all 2 states"
+    assert (
+        str(check_machine(machine, invariants=[holds]))
+        == "checked invariants: holds\nFINE: no violation in all 2 states"
+    )
 
 
 def test_machine_without_an_enabled_trigger_is_refused_with_its_triggers():
@@ -425,13 +430,13 @@ def test_command_checks_options_without_invariants(write_module, capsys, name):
 @pytest.mark.parametrize(
     ("text", "name", "code", "message"),
     [
-        ('check_options = {"sometimes": [lambda n: n > 2]}', "initial", 1, "VACUOUS"),
+        ('check_options = {"sometimes": [goal, lambda n: n > 2]}', "initial", 1, "VACUOUS"),
         ('check_options = {"eventually": [(goal, lambda n: n > 2)]}', "initial", 13, "cycle:"),
-        ('check_options = {"eventually": [goal]}\nfair = bool', "initial", 0, "`fair` is not"),
+        ('check_options = {"eventually": [goal]}\nfair = len', "initial", 2, "`fair` is not"),
         ("eventually = [goal]", "initial", 2, "`eventually` is not checked"),
         ('check_options = {"always": [goal]}', "initial", 2, "must be a dictionary"),
         ("check_options = [goal]", "initial", 2, "must be a dictionary"),
-        ("", "initial", 2, "does not define 'invariants'"),
+        ("del goal", "initial", 2, "does not define 'invariants'"),
         ("invariants = [goal]\ndel successors", "initial", 2, "does not define 'successors'"),
         ('check_options = {"sometimes": [goal]}', "successors", 2, "name the initial state"),
         ("check_options = dict(sometimes=[goal], initial_states=[1])", "initial", 2, ":successors"),
@@ -450,7 +455,7 @@ def test_command_reports_each_outcome(write_module, capsys, text, name, code, me
         'check_options = {"eventually": [(goal, goal)]}',
     ],
 )
-def test_command_does_not_warn_of_an_option_that_it_checks(write_module, capsys, options):
+def test_command_accepts_an_option_that_it_checks(write_module, capsys, options):
     write_module(options)
     assert check_module("mine.py:initial")
     assert capsys.readouterr().err == ""
@@ -458,6 +463,7 @@ def test_command_does_not_warn_of_an_option_that_it_checks(write_module, capsys,
 
 def test_command_checks_a_machine_from_several_states(write_module):
     write_module(
+        "del goal\n"
         "from transitions import Machine\n"
         'machine = Machine(states=["a", "b"], initial="a", transitions=[["go", "b", "a"]])\n'
         'check_options = {"initial_states": ["b"], "sometimes": [bool]}'

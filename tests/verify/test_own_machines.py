@@ -155,7 +155,7 @@ def test_lesson_8_finds_its_deadlock_and_its_lost_goal(folder, capsys):
     for text, code, output in (source, 0, "FINE"), (stuck, 11, deadlock), (spinning, 13, livelock):
         (folder / "lock.py").write_text(text)
         assert main(["check", "lock.py:machine"]) == code
-        assert capsys.readouterr().out.startswith(output)
+        assert re.sub(r"(?m)^checked .*\n", "", capsys.readouterr().out).startswith(output)
 
 
 def test_deadlocks_and_goals_are_options():
@@ -172,6 +172,7 @@ def test_steps_that_never_fire_are_reported():
         check_machine(machine, invariants=[holds])
     machine.add_transition("stay", "a", "a")
     assert str(check_machine(machine, invariants=[holds])) == (
+        "checked invariants: holds\n"
         "never fired: go\n"
         "FINE: no violation in all 1 states; automatic to_STATE triggers were not tried"
     )
@@ -481,3 +482,10 @@ def test_documented_lifecycle_walk_prints_its_comments(capsys):
     source = read_blocks("own_machine.md", "python")[2]
     exec(source, {})  # noqa: S102  # trusted code from the docs
     assert capsys.readouterr().out.splitlines() == re.findall(r"print.*# (\w+)", source)
+
+
+def test_lesson_9_survives_endless_losses_with_strong_fairness(folder, capsys):
+    (option,) = re.findall(r'`("strongly_fair": .*?)`', (PAGES / "9_liveness.md").read_text())
+    source = (package_folder() / LESSONS[9].file).read_text()
+    source = source.replace('if state["lost"] == "none":', "if True:")
+    assert "\nFINE" in print_check(capsys, f"{source}check_options |= {{{option}}}")

@@ -1,0 +1,189 @@
+"""Reads the source of a user's module: its unused variables, and its code under `__main__`."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+_NO_PROPERTIES: Final = ("initial", "successors", "max_states")
+_INVARIANTS_POSITION: Final = 2
+_CONVERSIONS: Final = ("list", "tuple", "dict")
+
+
+class CheckCall(NamedTuple):
+    """A call of `check_machine`."""
+
+    line: int
+    arguments: list[tuple[str, ast.expr]]
+    """Each single property or option that it passes, after its argument's name, or "" for `**`."""
+
+
+class MachineSource:
+    """The syntax tree of a module, divided into what an import runs and what a program adds."""
+
+    def __init__(self, source: bytes) -> None:
+        tree = ast.parse(source)
+        guards = [each for each in ast.walk(tree) if isinstance(each, ast.If) and _is_guard(each)]
+        guarded = _walk(statement for guard in guards for statement in guard.body)
+        self._functions = {
+            each.name: each for each in tree.body if isinstance(each, ast.FunctionDef)
+        }
+        self._main = _add_called_functions(guarded, self._functions)
+        self._check_names = {"check_machine"} | {
+            each.asname
+            for each in ast.walk(tree)
+            if isinstance(each, ast.alias) and each.name == "check_machine" and each.asname
+        }
+        checks = _walk(each for each in ast.walk(tree) if self._is_check(each))
+        skipped = {*guarded, *checks}
+        self._loaded = [each for each in ast.walk(tree) if each not in skipped]
+
+    def list_unread_variables(self) -> list[str]:
+        """Return the names that the module binds, and reads at most to pass to `check_machine`."""
+        # `eventually.append(f)` builds the value, and does not use it.
+        receivers = {
+            each.value.func.value
+            for each in self._loaded
+            if isinstance(each, ast.Expr)
+            and isinstance(each.value, ast.Call)
+            and isinstance(each.value.func, ast.Attribute)
+        }
+        receivers |= {
+            each.value
+            for each in self._loaded
+            if isinstance(each, ast.Subscript) and isinstance(each.ctx, ast.Store)
+        }
+        read = {
+            each.id
+            for each in self._loaded
+            if isinstance(each, ast.Name)
+            and isinstance(each.ctx, ast.Load)
+            and each not in receivers
+        }
+        bound = dict.fromkeys(map(_get_bound_name, self._loaded))
+        return [name for name in bound if name and name not in read]
+
+    def list_main_calls(self) -> list[CheckCall]:
+        """Return the calls that run only if the module is the program."""
+        return [
+            CheckCall(each.lineno, list(self._iter_arguments(each)))
+            for each in self._main
+            if isinstance(each, ast.Call) and self._is_check(each)
+        ]
+
+    def is_evaluated_at_load(self, expression: ast.expr) -> bool:
+        """Return whether the same text, such as a lambda, also stands outside `__main__`."""
+        text = ast.dump(expression)
+        return any(
+            each is not expression and type(each) is type(expression) and ast.dump(each) == text
+            for each in self._loaded
+            if not isinstance(each, ast.Name)
+        )
+
+    def _is_check(self, node: ast.AST) -> bool:
+        if not isinstance(node, ast.Call):
+            return False
+        return ast.unparse(node.func).rpartition(".")[2] in self._check_names
+
+    def _iter_arguments(self, call: ast.Call) -> Iterator[tuple[str, ast.expr]]:
+        for expression in call.args[_INVARIANTS_POSITION:]:
+            yield from self._split("invariants", expression, ())
+        for keyword in call.keywords:
+            yield from self._split(keyword.arg or "", keyword.value, ())
+
+    def _split(
+        self, argument: str, expression: ast.expr, resolved: tuple[str, ...]
+    ) -> Iterator[tuple[str, ast.expr]]:
+        """Yield the elements of an argument. `resolved` names the variables that led to it."""
+        if argument in _NO_PROPERTIES:
+            return
+        if isinstance(expression, ast.Name):
+            if expression.id in resolved:  # as in `invariants = invariants + [f]`
+                yield argument, expression
+                return
+            resolved = (*resolved, expression.id)
+        parts = self._list_parts(argument, expression)
+        if parts is None:
+            yield argument, expression
+        for name, part in parts or ():
+            yield from self._split(name, part, resolved)
+
+    def _list_parts(self, argument: str, expression: ast.expr) -> list[tuple[str, ast.expr]] | None:
+        """Return the expressions that make up another, or None if it cannot be divided."""
+        match expression:
+            case ast.List(elts) | ast.Tuple(elts) | ast.Set(elts) if argument != "initial_states":
+                return [(argument, each) for each in elts]
+            case ast.Starred(value) | ast.Subscript(value):
+                return [(argument, value)]
+            case ast.BinOp(left, _, right):
+                return [(argument, left), (argument, right)]
+            case ast.Dict(keys, values) if not argument:
+                names = [str(key.value) if isinstance(key, ast.Constant) else "" for key in keys]
+                return list(zip(names, values, strict=True))
+            case ast.Call(ast.Name(function), args, keywords) if function in _CONVERSIONS:
+                named = [(each.arg or "", each.value) for each in keywords]
+                return [*((argument, each) for each in args), *named]
+            case ast.Name(name):
+                return [(argument, each) for each in self._list_main_values(name)] or None
+        return None
+
+    def _list_main_values(self, name: str) -> list[ast.expr]:
+        """Return what the code under `__main__` puts into a variable or a parameter."""
+        return [
+            value
+            for node in self._main
+            for target, value in self._list_bindings(node)
+            if target == name
+        ]
+
+    def _list_bindings(self, node: ast.AST) -> list[tuple[str, ast.expr]]:
+        match node:
+            case (
+                ast.Assign([ast.Name(target)], value)
+                | ast.AnnAssign(ast.Name(target), _, ast.expr() as value)
+                | ast.AugAssign(ast.Name(target), _, value)
+                | ast.For(ast.Name(target), value)
+                | ast.Call(ast.Attribute(ast.Name(target), "append" | "extend" | "update"), [value])
+            ):
+                return [(target, value)]
+            case ast.Assign([ast.Subscript(ast.Name(target), key)], value):
+                return [(target, ast.Dict([key], [value]))]
+            case ast.Call(ast.Name(function), args, keywords) if function in self._functions:
+                parameters = [each.arg for each in self._functions[function].args.args]
+                named = [(each.arg or "", each.value) for each in keywords]
+                return [*zip(parameters, args, strict=False), *named]
+        return []
+
+
+def _is_guard(statement: ast.If) -> bool:
+    return any(
+        ast.unparse(each) in ("__name__ == '__main__'", "'__main__' == __name__")
+        for each in ast.walk(statement.test)
+    )
+
+
+def _walk(roots: Iterable[ast.AST]) -> list[ast.AST]:
+    return [node for root in roots for node in ast.walk(root)]
+
+
+def _add_called_functions(
+    nodes: list[ast.AST], functions: dict[str, ast.FunctionDef]
+) -> list[ast.AST]:
+    """Return `nodes`, and those of each function that they call, also indirectly."""
+    uncalled = dict(functions)
+    reached = list(nodes)
+    for node in reached:
+        match node:
+            case ast.Call(ast.Name(name)) if name in uncalled:
+                reached += ast.walk(uncalled.pop(name))
+    return reached
+
+
+def _get_bound_name(node: ast.AST) -> str:
+    match node:
+        case ast.Name(name, ast.Store()) | ast.FunctionDef(name):
+            return name
+        case ast.alias(name, alias):
+            return alias or name
+    return ""

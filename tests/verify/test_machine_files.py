@@ -1,0 +1,165 @@
+"""`pinfold check` refuses a property that it would skip, and names places in the user's code."""
+
+import sys
+from textwrap import indent
+
+import pytest
+
+from pinfold import BadMachine, check_machine
+from pinfold.verify.machines import check_module
+
+MODULE = """
+import pinfold
+from functools import partial
+from pinfold import check_machine
+initial = 0
+def successors(state): return [("next", (state + 1) % 3)]
+def is_small(state): return state < 3
+def is_two(state): return state == 2
+def is_next(label): return label == "next"
+invariants = [is_small]
+"""
+CHECK = "check_machine(initial, successors"
+
+
+def guard(code):
+    return f'if __name__ == "__main__":\n{indent(code, "    ")}'
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+
+    def check_text(text):
+        (tmp_path / "mine.py").write_text(MODULE + text)
+        return check_module(f"{tmp_path}/mine.py:initial")
+
+    return check_text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "eventually = [is_two]",
+        "eventually = []\neventually.append(is_two)",
+        "eventually = [is_small]",
+        "eventually = [is_two, bool, is_small]\ncheck_options = {'eventually': [is_two]}",
+        "eventualy = [(is_small, is_two)]",
+        "EVENTUALLY_ALWAYS = [is_two]",
+        "invariant = [is_two]",
+        "def goal(state): return state == 9",
+        "gaol = is_two",
+        "fair = {'next'}",
+        "fairness = is_next",
+        "strong_fair = is_next",
+        "deadlock = True",
+        "initial_states = [0, 7]",
+        "check_option = {'eventually': [is_two]}",
+        "check_option = {'eventualy': [is_two]}\ncheck_options = {}",
+        "options = {}\noptions['deadlocks'] = True",
+        "sometimes = [is_two]\ndef test(): " + CHECK + ", sometimes=sometimes)",
+    ],
+)
+def test_misplaced_or_misspelled_variable_is_refused(check, text):
+    name = text.removeprefix("def ").replace("(", " ").split()[0]
+    with pytest.raises(BadMachine, match=f"`{name}` is not checked"):
+        check(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "skipped"),
+    [
+        (guard(f"print({CHECK}, invariants, eventually=[is_two]))"), "eventually=is_two"),
+        (guard(f"{CHECK}, [*invariants, is_two])"), "invariants=is_two"),
+        (guard(f"{CHECK}, invariants + [lambda s: s > 0])"), "invariants=lambda s: s > 0"),
+        (guard(f"pinfold.{CHECK}, deadlocks=True)"), "deadlocks=True"),
+        (guard(f"{CHECK}, eventualy=[is_two])"), "eventualy=is_two"),
+        (guard(f"check_options = dict(goal=is_two)\n{CHECK}, **check_options)"), "goal=is_two"),
+        (guard(f"more = {{}}\nmore['goal'] = is_two\n{CHECK}, **more)"), "goal=is_two"),
+        (guard(f"invariants.append(is_two)\n{CHECK}, invariants)"), "invariants=is_two"),
+        (guard(f"def local(s): return s\n{CHECK}, [local])"), "invariants=local"),
+        (guard("check_machine(successors=successors, initial_states=[5])"), "initial_states=[5]"),
+        (f"def main(f): {CHECK}, goal=f)\n" + guard("main(is_two)"), "goal=is_two"),
+        (
+            "from pinfold import check_machine as run\n" + guard("run(0, successors, goal=is_two)"),
+            "goal=is_two",
+        ),
+        (
+            "check_options = {'eventually': [is_two]}\n"
+            + guard(f"{CHECK}, fair=is_next, **check_options)"),
+            "fair=is_next",
+        ),
+        (
+            "check_options = {}\nmore = {'goal': is_two}\n" + guard(f"{CHECK}, **more)"),
+            "**more",
+        ),
+    ],
+)
+def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
+    with pytest.raises(BadMachine, match="under `__main__`") as raised:
+        check(text)
+    assert f"passes `{skipped}` to" in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "goal = 5\ndeadlocks = False\neventually = []\nfair = None",
+        "def goal(state): return state == 9\ninvariants = [lambda state: not goal(state)]",
+        "def unfair(label): return False\ndef is_fair(label): return True",
+        "for invariant in invariants: pass",
+        "safe = {'goal': is_two}\nlive = {'eventually': [is_two]}\ncheck_options = safe",
+        f"def test(): assert {CHECK}, eventually=[is_two])",
+        guard(f"print({CHECK}, invariants, max_states=10, deadlocks=False, fair=None))"),
+        guard(f"for each in invariants: {CHECK}, [each])"),
+        guard(f"invariants = list(invariants)\n{CHECK}, invariants)"),
+        f"def main(functions): {CHECK}, functions)\n" + guard("main(invariants)"),
+        "invariants = [partial(is_small)]\n" + guard(f"{CHECK}, [partial(is_small)])"),
+        "check_options = {'goal': is_two}\n" + guard(f"{CHECK}, invariants, **check_options)"),
+        "check_options = {'goal': is_two}\n" + guard(f"{CHECK}, goal=check_options['goal'])"),
+        "check_options = {'sometimes': [lambda s: s > 0], 'deadlocks': True}\n"
+        + guard(f"{CHECK}, sometimes=[lambda s: s > 0], deadlocks=True)"),
+    ],
+)
+def test_ordinary_module_passes(check, text):
+    assert check(text).passed
+
+
+def test_unknown_option_is_named(check):
+    with pytest.raises(BadMachine, match="but has 'eventualy'"):
+        check("check_options = {'eventualy': [is_two]}")
+
+
+@pytest.mark.parametrize("change", ["wrong=1", "value=-1"])
+def test_exception_in_a_library_names_the_users_line(check, change):
+    text = (
+        "import attrs, dataclasses\n"
+        "@attrs.frozen\n"
+        "class Checked: value: int = attrs.field(validator=attrs.validators.ge(0))\n"
+        "@dataclasses.dataclass\n"
+        "class Plain: value: int\n"
+        f"def successors(state): Checked(dataclasses.replace(Plain(0), {change}).value)"
+    )
+    assert check(text).what.endswith(f"mine.py, line {(MODULE + text).count(chr(10)) + 1}")
+
+
+class Lease:
+    __slots__ = ("holder",)
+
+    def __init__(self, holder):
+        self.holder = holder
+
+
+class Client:
+    def __init__(self, name):
+        self.name = name
+
+
+def test_object_without_repr_prints_its_fields():
+    result = check_machine({"leases": [Lease(Client("a"))]}, lambda _: [], [lambda _: False])
+    assert str(result).startswith("  0  start: leases=[Lease(holder=Client(name='a'))]\n")
+
+
+def test_states_that_nest_without_end_are_explained():
+    with pytest.raises(BadMachine, match="nested too deeply"):
+        check_machine(Client(0), lambda state: [("wrap", Client(state))], [bool])
