@@ -4,7 +4,7 @@ The judge shares no code or algorithm with `check_machine`: it tries every close
 """
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 
 from transitions import Machine
@@ -70,13 +70,27 @@ def draw_machine(seed, is_deterministic=False):
 
 
 def draw_machine_with_strong_fairness(seed, is_deterministic=False):
-    drawn = draw_machine(seed, is_deterministic)
-    rng = random.Random(f"strong {seed}")
-    drawn = replace(drawn, strong=frozenset(rng.sample(LABELS, rng.randint(1, 3))))
-    if rng.random() < 0.5:
-        return drawn
-    goal = frozenset(range(drawn.size)) - drawn.goal
-    return replace(drawn, must_stay=True, premise=None, goal=goal)
+    """Draw a machine whose cycles have a few exits to a last state, so that fairness decides."""
+    rng = random.Random(seed)
+    last = rng.randint(2, 6)
+    states = range(last)
+    edges = [(state, rng.choice(LABELS), (state + 1) % last) for state in states]
+    edges += [(rng.choice(states), rng.choice(LABELS), rng.choice(states)) for _ in states]
+    edges += [(rng.choice(states), label, last) for label in rng.sample(LABELS, rng.randint(1, 3))]
+    if is_deterministic:
+        edges = {(source, label): (source, label, target) for source, label, target in edges}
+        edges = edges.values()
+    must_stay = rng.random() < 0.5
+    return DrawnMachine(
+        size=last + 1,
+        edges=tuple(edges),
+        starts=(0,),
+        fair=frozenset(label for label in LABELS if rng.random() < 0.7),
+        premise=None if must_stay else rng.choice([None, frozenset([rng.choice(states)])]),
+        goal=frozenset([last, *rng.sample(states, rng.randrange(last if must_stay else 2))]),
+        strong=frozenset(rng.sample(LABELS, rng.randint(1, 3))),
+        must_stay=must_stay,
+    )
 
 
 def check_as_successors(drawn):
