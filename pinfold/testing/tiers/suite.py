@@ -1,24 +1,9 @@
-"""The conformance test suite for storage tiers.
-
-    class TestMyTier(TierConformance):
-        def open_tier(self):
-            return MyTier(self.folder / "data")
-
-        def turn_a_bit(self, tier, sample, block):
-            ...    # flip one stored bit, bypassing the tier
-
-For a persistent tier, subclass `FolderTierConformance` and implement `open_in` instead.
-
-pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of
-`backends/tier.py`. To validate the suite, `faulty_tiers.py` has a tier that breaks only that
-guarantee.
-"""
+"""The conformance suite for all tiers, and a runner that needs no pytest."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -28,22 +13,17 @@ from attrs import evolve
 
 from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tier import (
-    BlobStore,
     ByteTier,
-    FolderTier,
     Found,
     TierCorrupt,
     TierError,
     TierFull,
-    TierIo,
     TierLost,
     TierRefused,
 )
-from pinfold.backends.tiers.blobs import BlobTier
 from pinfold.core.effects import Instance
 from pinfold.core.ids import Runs, Tier
 from pinfold.core.requests import Payload
-from pinfold.testing.disk import FailingFiles, RecordingFiles, crash_images
 from pinfold.testing.samples import Sample, list_installed_checksums, make_run_sample, make_sample
 
 
@@ -60,11 +40,11 @@ def expect_error(
     raise AssertionError(f"expected {error}, but the call returned {result!r}")
 
 
-def _seal(tier: ByteTier, sample: Sample) -> bytes:
+def seal_sample(tier: ByteTier, sample: Sample) -> bytes:
     return tier.verify(sample.instance, sample.spec, sample.manifest)
 
 
-def _load(tier: ByteTier, sample: Sample, *blocks: int) -> tuple[tuple[int, ...], Payload]:
+def load_sample(tier: ByteTier, sample: Sample, *blocks: int) -> tuple[tuple[int, ...], Payload]:
     return tier.load(sample.instance, sample.spec, blocks or sample.blocks)
 
 
@@ -72,33 +52,6 @@ def _write_zeros(tier: ByteTier, sample: Sample) -> None:
     zeros = tuple(bytes(len(block)) for block in sample.data)
     sums = compute_checksums(sample.spec.checksum, zeros)
     tier.write(sample.instance, sample.spec, sample.blocks, sums, zeros)
-
-
-def _turn_a_bit_in_blobs(tier: BlobTier, data: bytes) -> None:
-    flipped = bytes([data[0] ^ 4]) + data[1:]
-    for file in tier._objects.staged.values():
-        file.seek(0)
-        content = file.read()
-        file.seek(0)
-        file.write(content.replace(data, flipped))
-    for key, value in _read_blobs(tier.store).items():
-        tier.store.put(key, value.replace(data, flipped))
-
-
-def _read_blobs(store: BlobStore) -> dict[str, bytes]:
-    listed = store.keys()
-    keys = [key.decode() if isinstance(key, bytes) else key for key in listed]
-    return {key: bytes(store.get(key) or b"") for key in keys}
-
-
-@contextmanager
-def _empty_blobs(store: BlobStore) -> Iterator[None]:
-    saved = _read_blobs(store)
-    for key in saved:
-        store.delete(key)
-    yield
-    for key, value in saved.items():
-        store.put(key, value)
 
 
 class TierConformance:
@@ -192,11 +145,11 @@ class TierConformance:
     def put(cls, tier: ByteTier, sample: Sample) -> None:
         """Write all blocks of the sample and seal it."""
         cls.write(tier, sample)
-        assert _seal(tier, sample) == sample.manifest
+        assert seal_sample(tier, sample) == sample.manifest
 
     @staticmethod
     def assert_readable(tier: ByteTier, sample: Sample) -> None:
-        sums, data = _load(tier, sample)
+        sums, data = load_sample(tier, sample)
         assert [bytes(buffer) for buffer in data] == list(sample.data)
         assert tuple(sums) == sample.checksums
 
@@ -209,8 +162,8 @@ class TierConformance:
 
     @staticmethod
     def assert_gone(tier: ByteTier, sample: Sample) -> None:
-        expect_error(TierLost, _load, tier, sample)
-        expect_error(TierLost, _seal, tier, sample)
+        expect_error(TierLost, load_sample, tier, sample)
+        expect_error(TierLost, seal_sample, tier, sample)
         assert sample.copy not in [found.copy for found in tier.scan().found]
         assert sample.copy not in tier.copies()
 
@@ -220,9 +173,9 @@ class TierConformance:
         sample = self.sample(1)
         self.write(tier, sample, (2,))
         self.write(tier, sample, (3, 0, 1))
-        _seal(tier, sample)
+        seal_sample(tier, sample)
         self.assert_readable(tier, sample)
-        sums, data = _load(tier, sample, 3, 0, 3)
+        sums, data = load_sample(tier, sample, 3, 0, 3)
         assert [bytes(buffer) for buffer in data] == [
             sample.data[3],
             sample.data[0],
@@ -247,10 +200,10 @@ class TierConformance:
         tier = self.fresh()
         sample = self.sample(1, (64,) * 8)
         self.put(tier, sample)
-        assert tuple(_load(tier, sample, 3, 4)[0]) == sample.checksums[3:5]
+        assert tuple(load_sample(tier, sample, 3, 4)[0]) == sample.checksums[3:5]
         self.turn_a_bit(tier, sample, 5)
         try:
-            _, data = _load(tier, sample, 3, 4)
+            _, data = load_sample(tier, sample, 3, 4)
         except (TierCorrupt, TierLost):
             raise SkipTest("this tier reads more than the requested blocks") from None
         assert tuple(map(bytes, data)) == sample.data[3:5]
@@ -272,7 +225,7 @@ class TierConformance:
         for sample in samples:
             self.write(tier, sample, (1,))
         for sample in samples:
-            _seal(tier, sample)
+            seal_sample(tier, sample)
         for sample in samples:
             self.assert_readable(tier, sample)
 
@@ -284,7 +237,7 @@ class TierConformance:
         tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, buffers)
         for buffer in buffers:
             buffer[:] = bytes(len(buffer))
-        _seal(tier, sample)
+        seal_sample(tier, sample)
         self.assert_readable(tier, sample)
 
     def test_returned_buffers_belong_to_the_caller(self) -> None:
@@ -292,7 +245,7 @@ class TierConformance:
         tier = self.fresh()
         sample = self.sample(1)
         self.put(tier, sample)
-        _, data = _load(tier, sample)
+        _, data = load_sample(tier, sample)
         tier.release(sample.instance)
         self.put(tier, self.sample(8, slots=sample.instance.slots))
         assert [bytes(buffer) for buffer in data] == list(sample.data)
@@ -324,19 +277,19 @@ class TierConformance:
         """`load` raises TierLost until `verify` has published the copy."""
         tier = self.fresh()
         sample = self.sample(1)
-        expect_error(TierLost, _load, tier, sample, 0)
+        expect_error(TierLost, load_sample, tier, sample, 0)
         self.write(tier, sample)
-        expect_error(TierLost, _load, tier, sample, 0)
+        expect_error(TierLost, load_sample, tier, sample, 0)
 
     def test_a_copy_with_a_missing_block_is_not_sealed(self) -> None:
         """`verify` raises TierLost until every block of the copy has been written."""
         tier = self.fresh()
         sample = self.sample(1)
-        expect_error(TierLost, _seal, tier, sample)
+        expect_error(TierLost, seal_sample, tier, sample)
         self.write(tier, sample, (0, 1, 2))
-        expect_error(TierLost, _seal, tier, sample)
+        expect_error(TierLost, seal_sample, tier, sample)
         self.write(tier, sample, (3,))
-        _seal(tier, sample)
+        seal_sample(tier, sample)
 
     def test_bytes_of_another_manifest_are_not_sealed(self) -> None:
         """`verify` raises TierCorrupt for the wrong manifest, and does not seal the instance."""
@@ -354,10 +307,10 @@ class TierConformance:
         second = self.sample(2)
         self.write(tier, first)
         self.turn_a_bit(tier, first, 2)
-        expect_error(TierCorrupt, _seal, tier, first)
+        expect_error(TierCorrupt, seal_sample, tier, first)
         self.put(tier, second)
         self.turn_a_bit(tier, second, 3)
-        expect_error(TierCorrupt, _seal, tier, second)
+        expect_error(TierCorrupt, seal_sample, tier, second)
 
     def test_a_turned_bit_is_never_returned(self) -> None:
         """`load` raises TierCorrupt instead of returning a block with a flipped bit."""
@@ -365,8 +318,8 @@ class TierConformance:
         sample = self.sample(1)
         self.put(tier, sample)
         self.turn_a_bit(tier, sample, 2)
-        expect_error(TierCorrupt, _load, tier, sample, 2)
-        expect_error(TierCorrupt, _load, tier, sample)
+        expect_error(TierCorrupt, load_sample, tier, sample, 2)
+        expect_error(TierCorrupt, load_sample, tier, sample)
 
     def test_a_sealed_copy_is_never_written_again(self) -> None:
         """After `verify` has published a copy, a write to it fails and leaves its data intact."""
@@ -442,7 +395,7 @@ class TierConformance:
         self.write(tier, third)
         tier.release(second.instance)
         self.assert_readable(tier, first)
-        _seal(tier, third)
+        seal_sample(tier, third)
         self.assert_readable(tier, third)
 
     def test_a_late_release_leaves_a_newer_instance_alone(self) -> None:
@@ -499,7 +452,7 @@ class TierConformance:
         third = self.sample(3)
         self.put(tier, first)
         expect_error(TierFull, self.write, tier, second)
-        expect_error(TierLost, _seal, tier, second)
+        expect_error(TierLost, seal_sample, tier, second)
         self.assert_readable(tier, first)
         tier.release(first.instance)
         self.put(tier, third)
@@ -513,8 +466,8 @@ class TierConformance:
         tier.close()
         tier.close()
         expect_error(TierRefused, self.write, tier, self.sample(2))
-        expect_error(TierRefused, _load, tier, sample, 0)
-        expect_error(TierRefused, _seal, tier, sample)
+        expect_error(TierRefused, load_sample, tier, sample, 0)
+        expect_error(TierRefused, seal_sample, tier, sample)
         expect_error(TierRefused, tier.release, sample.instance)
         expect_error(TierRefused, tier.scan)
         expect_error(TierRefused, tier.copies)
@@ -547,277 +500,3 @@ def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
         finally:
             case.teardown_method()
     return failed
-
-
-class FolderTierConformance(TierConformance):
-    """The conformance suite for persistent tiers.
-
-    Override `open_in`; set `exclusive` if the tier cannot share its folder. A `BlobTier` needs
-    nothing else, but its store must be empty for each new `directory`.
-    """
-
-    exclusive = False
-
-    def open_in(self, directory: Path) -> FolderTier:
-        """Open the tier in `directory`, which may not exist yet."""
-        raise AssertionError(f"{type(self).__name__} must implement `open_in`")
-
-    def open_tier(self) -> FolderTier:
-        return self.open_in(self.folder / "tier")
-
-    def fresh(self) -> FolderTier:
-        tier = self.open_tier()
-        self.keep(tier)
-        return tier
-
-    def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
-        if isinstance(tier, BlobTier):
-            _turn_a_bit_in_blobs(tier, sample.data[block])
-            return
-        for path in filter(Path.is_file, (self.folder / "tier").rglob("*")):
-            raw = bytearray(path.read_bytes())
-            offset = raw.find(sample.data[block])
-            if offset >= 0:
-                raw[offset] ^= 4
-                path.write_bytes(raw)
-                return
-        raise AssertionError(
-            f"no file contains block {block} verbatim: {type(self).__name__} must implement "
-            "`turn_a_bit`"
-        )
-
-    def outages(self) -> Iterator[str]:
-        """Make the tier's storage disappear, yield once per kind of outage, then restore it.
-
-        Override this unless the storage is a local folder or a `BlobStore`.
-        """
-        if isinstance(tier := self._open_tiers[-1], BlobTier):
-            with _empty_blobs(tier.store):
-                yield "an emptied store"
-            return
-        (self.folder / "tier").rename(self.folder / "away")
-        yield "no folder"
-        (self.folder / "tier").mkdir(exist_ok=True)
-        yield "a bare mount point"
-        (self.folder / "tier").rmdir()
-        (self.folder / "away").rename(self.folder / "tier")
-
-    def test_sealed_copies_survive_reopening(self) -> None:
-        """Published copies are still listed and readable after the tier is closed and reopened.
-
-        A run that has lost a field of its spec is not recognized, and all its chunks miss.
-        """
-        tier = self.fresh()
-        samples = [self.sample(1), self.sample(2), *self._make_runs()]
-        for sample in samples:
-            self.put(tier, sample)
-        tier.close()
-        tier = self.fresh()
-        found = tier.scan(verify_bytes=False).found
-        assert [each.copy for each in found] == [sample.copy for sample in samples]
-        assert found == tier.scan().found
-        self._assert_kept_whole(tier, samples)
-
-    def test_a_run_of_megabytes_is_loaded_whole_and_in_chunks(self) -> None:
-        """A run of a realistic size is written in several calls, and read from any chunk on."""
-        tier = self.fresh()
-        run = make_run_sample(1, (300_001, 65_536), chunks=7, checksum="crc32", tier=self.tier)
-        run = self._assign_slots(run)
-        chunks = [run.blocks[first : first + 2] for first in run.blocks[::2]]
-        try:
-            for blocks in reversed(chunks):
-                self.write(tier, run, blocks)
-            _seal(tier, run)
-        except TierFull:
-            raise SkipTest("this tier has no space for 3 MB") from None
-        for blocks in (run.blocks, *chunks):
-            _, data = _load(tier, run, *blocks)
-            is_intact = list(map(bytes, data)) == [run.data[block] for block in blocks]
-            assert is_intact, f"the blocks {blocks} have changed"
-
-    def test_no_other_user_may_read_the_bytes(self) -> None:
-        """The folder and its files are accessible only to the Unix user that created them."""
-        tier = self.fresh()
-        first = self.sample(1)
-        second = self.sample(2)
-        self.put(tier, first)
-        self.write(tier, second)
-        if isinstance(tier, BlobTier) and not (self.folder / "tier").exists():
-            raise SkipTest("this store has no folder, so its own access control protects it")
-        open_to_others = [
-            path.name for path in (self.folder / "tier").iterdir() if path.stat().st_mode & 0o077
-        ]
-        assert open_to_others == []
-        assert (self.folder / "tier").stat().st_mode & 0o077 == 0
-
-    def test_a_folder_that_is_away_is_not_an_empty_one(self) -> None:
-        """While the folder is missing or unmounted, calls fail instead of reporting it as empty."""
-        tier = self.fresh()
-        first = self.sample(1)
-        second = self.sample(2)
-        tier.claim("c1 pool", marked=False, used=False)
-        self.put(tier, first)
-        for _ in self.outages():
-            expect_error((TierIo, TierRefused), tier.copies)
-            expect_error((TierIo, TierRefused), tier.scan)
-            expect_error((TierIo, TierRefused), _load, tier, first)
-            expect_error((TierIo, TierRefused), _seal, tier, first)
-            expect_error((TierIo, TierRefused), tier.release, first.instance)
-            expect_error((TierIo, TierRefused), self.write, tier, second)
-        assert tier.copies() == (first.copy,)
-        self.assert_readable(tier, first)
-
-    def test_a_folder_of_somebody_else_is_refused_and_left_alone(self) -> None:
-        """A folder whose mark identifies another cluster is refused and left unchanged."""
-        tier = self.fresh()
-        tier.claim("c1 pool", marked=False, used=False)
-        tier.close()
-        tier = self.fresh()
-        expect_error(TierRefused, lambda: tier.claim("c2 pool", marked=False, used=True))
-        expect_error(TierRefused, tier.copies)
-        tier.claim("c1 pool", marked=True, used=True)
-        assert tier.copies() == ()
-
-    def test_only_a_folder_that_is_new_or_from_before_marks_is_marked(self) -> None:
-        """`claim` writes a mark only into a new folder, or one from a version of pinfold without
-        marks.
-        """
-        tier = self.fresh()
-        sample = self.sample(1)
-        expect_error(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
-        tier.close()
-        tier = self.fresh()
-        self.put(tier, sample)
-        expect_error(TierIo, lambda: tier.claim("c1 pool", marked=False, used=False))
-        tier.claim("c1 pool", marked=False, used=True)
-        self.assert_readable(tier, sample)
-        tier.claim("c1 pool", marked=True, used=True)
-
-    def test_unsealed_copies_are_not_readable_after_reopening(self) -> None:
-        """Copies that were written but never verified cannot be read after the tier is reopened."""
-        tier = self.fresh()
-        first = self.sample(1)
-        second = self.sample(2)
-        self.write(tier, first)
-        self.write(tier, second, (0,))
-        tier.close()
-        tier = self.fresh()
-        for sample in (first, second):
-            expect_error(TierLost, _load, tier, sample, 0)
-            expect_error(TierLost, _seal, tier, sample)
-        assert tier.scan().found == ()
-        for sample in (first, second):
-            tier.release(sample.instance)
-        assert tier.copies() == ()
-
-    def test_a_directory_of_ones_own_is_not_shared(self) -> None:
-        """If the tier is `exclusive`, opening its folder twice is refused.
-
-        Otherwise, two tiers on the same folder see the same copies.
-        """
-        tier = self.fresh()
-        if self.exclusive:
-            expect_error(TierRefused, self.open_in, self.folder / "tier")
-            tier.close()
-        other = self.fresh()
-        sample = self.sample(1)
-        self.put(other, sample)
-        if not self.exclusive:
-            self.assert_readable(tier, sample)
-            tier.release(sample.instance)
-            self.assert_gone(other, sample)
-
-
-class FileTierConformance(FolderTierConformance):
-    """The conformance suite for subclasses of `FileTier`, which store one file per copy.
-
-    Such a tier accesses its folder through `Files`.
-    """
-
-    def open_in(self, directory: Path, files: RecordingFiles | None = None) -> FolderTier:
-        """Open the tier in `directory`.
-
-        If `files` is given, route all changes through it so that crashes can be simulated.
-        """
-        raise AssertionError(f"{type(self).__name__} must implement `open_in`")
-
-    def test_a_power_loss_at_any_point_leaves_whole_copies_or_none(self) -> None:
-        """After a power loss at any point, no copy is corrupt and no sealed copy is lost."""
-        files = RecordingFiles(self.folder / "tier")
-        tier = self.keep(self.open_in(self.folder / "tier", files))
-        samples = {sample.copy: sample for sample in (self.sample(1), self.sample(2))}
-        for sample in samples.values():
-            self.put(tier, sample)
-            files.mark(str(sample.copy))
-        tier.close()
-        for number, image in enumerate(crash_images(files.log)):
-            directory = self.folder / f"image-{number}"
-            image.write_to(directory)
-            recovered = self.open_in(directory)
-            try:
-                report = recovered.scan()
-                assert report.damaged == (), f"{image.story}: {report.damaged}"
-                found_ids = {str(found.copy) for found in report.found}
-                assert found_ids >= set(image.marks), (
-                    f"{image.story}: a copy that was reported as sealed is lost"
-                )
-                for found in report.found:
-                    self.assert_readable(recovered, samples[found.copy])
-            finally:
-                recovered.close()
-
-    def test_scan_reports_damage_by_name_and_leaves_strangers_alone(self) -> None:
-        """`scan` reports corrupt copies by ID, and lists files that pinfold did not create without
-        deleting them.
-        """
-        directory = self.folder / "tier"
-        tier = self.fresh()
-        samples = [self.sample(number) for number in (1, 2, 3)]
-        for sample in samples:
-            self.put(tier, sample)
-        self.turn_a_bit(tier, samples[0], 2)
-        for path in directory.iterdir():
-            if path.name.startswith(f"{samples[1].copy}."):
-                path.write_bytes(path.read_bytes()[:-1])
-        (directory / "README").write_text("a foreign file")
-        report = tier.scan()
-        assert [found.copy.revision for found in report.found] == [3]
-        assert [damage.copy.revision for damage in report.damaged] == [1, 2]
-        assert all(damage.sentence for damage in report.damaged)
-        assert report.foreign == ("README",)
-        assert (directory / "README").read_text() == "a foreign file"
-        for damage in report.damaged:
-            tier.release(Instance(damage.copy, self.tier))
-        assert [copy.revision for copy in tier.copies()] == [3]
-
-    def test_a_scan_does_not_take_what_cannot_be_read_for_damaged(self) -> None:
-        """`scan` reports a copy with a read error as `unread`, not as `damaged`."""
-        files = FailingFiles(self.folder / "tier")
-        tier = self.open_in(self.folder / "tier", files)
-        sample = self.sample(1)
-        self.keep(tier)
-        self.put(tier, sample)
-        files.failing = True
-        report = tier.scan()
-        assert (report.found, report.damaged, [damage.copy for damage in report.unread]) == (
-            (),
-            (),
-            [sample.copy],
-        )
-        expect_error(TierIo, tier.find, sample.copy)
-        files.failing = False
-        assert tier.scan().found == (tier.find(sample.copy),)
-
-    def test_a_folder_in_the_place_of_a_copy_is_left_alone(self) -> None:
-        """A subfolder with the name of a copy's file is neither deleted nor reported as corrupt."""
-        first, second = self.sample(1), self.sample(2)
-        for name in (f"{first.copy}.blocks", f"{second.copy}.part"):
-            (self.folder / "tier" / name).mkdir(parents=True)
-        tier = self.fresh()
-        third = self.sample(3)
-        self.put(tier, third)
-        report = tier.scan()
-        assert [found.copy for found in report.found] == [third.copy]
-        assert [damage.copy for damage in report.refused] == [first.copy]
-        assert report.damaged == report.unread == ()
-        assert len(list((self.folder / "tier").glob("*/"))) == 2
