@@ -235,7 +235,8 @@ class BlobStore(Protocol):
 
     Several threads call it at once. Each call must see the puts and deletions that have returned,
     also those of other nodes. A method may raise any exception, and `put` should raise `TierFull`
-    if there is no space. Keys are short ASCII strings, and values have at most 1 MiB.
+    if there is no space. Keys are short ASCII strings, and values have at most 1 MiB. A key may
+    have slashes, and may be the start of another, as `a` is of `a/0`.
 
     Two more methods are used if they exist. `get_range(key, start, length)` is like
     `get(key)[start : start + length]`, and returns None or no bytes for a missing key. `close()`

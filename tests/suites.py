@@ -27,6 +27,7 @@ EXTENDED_TESTS = (
     "tests/settings/test_policies.py::test_directory_names_the_policy_that_it_cannot_import",
     "tests/transport/test_zmq_wire.py::test_server_pause_kill_and_return_are_detected",
     # Tests of the verification tools and the conformance suites.
+    "tests/backends/test_blob_contract.py",
     "tests/backends/test_store_kit.py",
     "tests/backends/test_tier_blobs.py",
     "tests/backends/test_tier_kit.py",

@@ -21,7 +21,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from pinfold.backends.tier import BlobStore, TierCorrupt, TierError, TierFull, TierIo, TierLost
+from pinfold.backends.tier import (
+    BlobStore,
+    TierCorrupt,
+    TierError,
+    TierFull,
+    TierIo,
+    TierLost,
+    TierRefused,
+)
 from pinfold.backends.tiers.files import MARK_NAME, translate_os_errors
 from pinfold.backends.tiers.filetier import parse_file_name, partial_file_name
 from pinfold.backends.tiers.staged import StagedFiles
@@ -64,12 +72,15 @@ class BlobFiles(StagedFiles):
         super().__init__(type(store).__name__)
         self.store = store
         self._calls = TimedCalls()
+        self._is_closed = False
         self._listed_parts: dict[str, int] = {}
         """The number of parts of each file that had no head in the last listing."""
         self._changing_parts: dict[str, int] = {}
         """The same for the files that this process has begun to put or to delete."""
 
     def _call(self, action: str, function: Callable[[], R], **options: Any) -> R:
+        if self._is_closed:
+            raise TierRefused(f"this {self.directory} is closed")
         try:
             return self._calls.run(function, **options)
         except (TierFull, MemoryError):
@@ -225,4 +236,5 @@ class BlobFiles(StagedFiles):
         if close := getattr(self.store, "close", None):
             with suppress(TierError):  # each put was durable when it returned
                 self._call("close()", close)
+        self._is_closed = True
         self._calls.close()

@@ -48,7 +48,10 @@ def test_faulty_tier_fails_exactly_its_expected_test(bad: BadTier) -> None:
 def test_every_tier_suite_test_catches_a_faulty_tier(
     suite: type[MemoryTierKit] | type[SsdTierKit],
 ) -> None:
-    assert set(list_suite_tests(suite)) <= {bad.test for bad in BAD_TIERS}
+    # These suites skip the tests of stores, whose faulty ones are in that file.
+    stores = Path(__file__).with_name("test_blob_contract.py").read_text()
+    tests = {name for name in list_suite_tests(suite) if f'"{name}"' not in stores}
+    assert tests <= {bad.test for bad in BAD_TIERS}
 
 
 def list_optional_fields(kind):

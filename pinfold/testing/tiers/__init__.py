@@ -11,7 +11,7 @@ For a persistent tier, subclass `FolderTierConformance` and implement `open_in` 
 
 pytest collects the subclass, or `run_kit` runs it directly. Each test covers one guarantee of
 `backends/tier.py`. To validate the suite, `faulty_tiers.py` has a tier that breaks only that
-guarantee.
+guarantee. The checks of a `BlobTier`'s store are in `blobs.py`.
 """
 
 from pinfold.testing.tiers.files import FileTierConformance

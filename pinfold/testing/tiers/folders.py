@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from unittest import SkipTest
 
 from pinfold.backends.tier import (
     BlobStore,
     ByteTier,
     FolderTier,
+    TierError,
     TierFull,
     TierIo,
     TierLost,
     TierRefused,
 )
 from pinfold.backends.tiers.blobs import BlobTier
+from pinfold.backends.tiers.fence import FencedStore
 from pinfold.testing.samples import Sample, make_run_sample
+from pinfold.testing.tiers import blobs
 from pinfold.testing.tiers.suite import TierConformance, expect_error, load_sample, seal_sample
 
 
@@ -28,24 +32,8 @@ def _turn_a_bit_in_blobs(tier: BlobTier, data: bytes) -> None:
         content = file.read()
         file.seek(0)
         file.write(content.replace(data, flipped))
-    for key, value in _read_blobs(tier.store).items():
+    for key, value in blobs.read_blobs(tier.store).items():
         tier.store.put(key, value.replace(data, flipped))
-
-
-def _read_blobs(store: BlobStore) -> dict[str, bytes]:
-    listed = store.keys()
-    keys = [key.decode() if isinstance(key, bytes) else key for key in listed]
-    return {key: bytes(store.get(key) or b"") for key in keys}
-
-
-@contextmanager
-def _empty_blobs(store: BlobStore) -> Iterator[None]:
-    saved = _read_blobs(store)
-    for key in saved:
-        store.delete(key)
-    yield
-    for key, value in saved.items():
-        store.put(key, value)
 
 
 class FolderTierConformance(TierConformance):
@@ -91,7 +79,7 @@ class FolderTierConformance(TierConformance):
         Override this unless the storage is a local folder or a `BlobStore`.
         """
         if isinstance(tier := self._open_tiers[-1], BlobTier):
-            with _empty_blobs(tier.store):
+            with blobs.hide_blobs(tier.store):
                 yield "an emptied store"
             return
         (self.folder / "tier").rename(self.folder / "away")
@@ -225,3 +213,65 @@ class FolderTierConformance(TierConformance):
             self.assert_readable(tier, sample)
             tier.release(sample.instance)
             self.assert_gone(other, sample)
+
+    def test_a_fence_stops_the_deletions_of_earlier_terms(self) -> None:
+        """After `fence`, a delayed `release_in` of an earlier term deletes nothing."""
+        tier = self.fresh()
+        if not isinstance(tier, FencedStore):
+            raise SkipTest("this tier does not implement `FencedStore`")
+        tier.claim("c1 pool", marked=False, used=False)
+        first = self.sample(1)
+        second = self.sample(2)
+        for sample in (first, second):
+            self.put(tier, sample)
+        shard = first.copy.shard
+        tier.fence(shard, 9)
+        tier.release_in(9, first.instance)
+        self.assert_gone(tier, first)
+        successor: Any = tier if self.exclusive else self.fresh()
+        successor.claim("c1 pool", marked=True, used=True)
+        successor.fence(shard, 10)
+        for _ in range(2):  # the first attempt may leave something that lets the second pass
+            with suppress(TierError):
+                tier.release_in(9, second.instance)
+            self.assert_readable(successor, second)
+        successor.release_in(10, second.instance)
+        self.assert_gone(successor, second)
+
+    def _open_blob_store(self) -> BlobStore:
+        tier = self.fresh()
+        if not isinstance(tier, BlobTier):
+            raise SkipTest("this tier is not a `BlobTier`")
+        return tier.store
+
+    def test_a_blob_store_returns_each_value_exactly(self) -> None:
+        """A value of up to 1 MiB replaces the previous one. An empty value is not a missing one."""
+        blobs.check_values(self._open_blob_store())
+
+    def test_a_blob_store_keeps_related_keys_apart(self) -> None:
+        """Keys with slashes are listed and deleted, and a key can be the start of another."""
+        blobs.check_related_keys(self._open_blob_store())
+
+    def test_a_blob_store_shows_the_changes_of_other_nodes(self) -> None:
+        """The fence and a purge need each read and each listing to be current."""
+        store = self._open_blob_store()
+        if self.exclusive:
+            raise SkipTest("this tier is `exclusive`, so no other node opens its store")
+        blobs.check_visibility(store, self._open_blob_store())
+
+    def test_a_blob_store_keeps_its_changes_when_reopened(self) -> None:
+        """A deleted key stays deleted, or a purge would be undone by a restart."""
+
+        def reopen() -> BlobStore:
+            self._open_tiers[-1].close()
+            return self._open_blob_store()
+
+        blobs.check_durability(self._open_blob_store(), reopen)
+
+    def test_a_blob_store_replaces_values_atomically(self) -> None:
+        """A concurrent read finds the old value or the new one."""
+        blobs.check_atomic_puts(self._open_blob_store())
+
+    def test_a_blob_store_lists_thousands_of_keys(self) -> None:
+        """A restart loses the keys that a listing omits, and a purge leaves them behind."""
+        blobs.check_long_listing(self._open_blob_store())
