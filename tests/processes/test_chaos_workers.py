@@ -228,3 +228,30 @@ def test_node_that_the_guide_adds_is_subject_to_faults():
         cache.put_cache(make_key(1), [b"kv"], node="n4")
         with cluster.partition("n4", "client"), pytest.raises(CallFailed):
             cache.get_cache(make_key(1), timeout_ms=300)
+
+
+KILLED_TEST = """
+import os, pathlib, sys
+from pinfold.testing import ChaosCluster, ClusterOptions
+data = pathlib.Path(sys.argv[1], "data")
+with ChaosCluster(ClusterOptions(nodes=(), stores=(), data=data)) as cluster:
+    cluster.spawn("engine", ["sh", "-c", sys.argv[2], sys.argv[1]])
+    if sys.argv[3] == "forks":
+        os.fork()
+    print("spawned", flush=True)
+    sys.stdin.read()
+    os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(("kill", "forks"), [(os.killpg, ""), (os.kill, "forks")])
+def test_workers_end_with_a_killed_test(tmp_path, kill, forks):
+    """A fork of the test outlives it, and keeps its pipes open."""
+    command = [sys.executable, "-c", KILLED_TEST, tmp_path, ENGINE, forks]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, start_new_session=True, **pipes) as test:
+        assert test.stdout.readline().startswith(b"spawned")
+        wait_until(lambda: len(list(tmp_path.glob("*.pid"))) == WORKERS, "the workers start")
+        workers = [int(file.stem) for file in tmp_path.glob("*.pid")]
+        kill(test.pid, signal.SIGKILL)
+        wait_until(lambda: not list_running(workers), "the workers end")
