@@ -40,6 +40,7 @@ EXTENDED_TESTS = (
     "tests/client/test_interrupts.py",
     "tests/core/directory/records/test_preconditions.py",
     "tests/core/test_mixed_sizes.py",
+    "tests/embed/test_virtual_races.py",
     "tests/embed/test_virtual_schedules.py",
     "tests/loops/test_isolation.py",
     "tests/loops/test_slow_storage.py",

@@ -25,7 +25,7 @@ THREAD_ADVICE: Final = (
 
 
 class VirtualTimeError(PinfoldError):
-    """The application deadlocks, does not end, blocks, or uses a thread or a socket."""
+    """The application deadlocks, does not end, blocks, uses a thread or a socket, or varies."""
 
 
 class Interrupted(BaseException):
@@ -94,7 +94,7 @@ def refuse_new_threads(refuse: Callable[[str], NoReturn]) -> Iterator[None]:
             refuse(f"the application starts the thread {thread.name!r}, but {THREAD_ADVICE}")
         start(thread)
 
-    with _replace(threading.Thread, "start", start_unless_refused):
+    with replace_attribute(threading.Thread, "start", start_unless_refused):
         yield
 
 
@@ -106,12 +106,12 @@ def keep_order_in_as_completed() -> Iterator[None]:
     def start_in_order(fs: Iterable[Any], *, timeout: float | None = None) -> Any:
         return as_completed(list(map(asyncio.ensure_future, dict.fromkeys(fs))), timeout=timeout)
 
-    with _replace(asyncio, "as_completed", start_in_order):
+    with replace_attribute(asyncio, "as_completed", start_in_order):
         yield
 
 
 @contextmanager
-def _replace(owner: object, name: str, value: object) -> Iterator[None]:
+def replace_attribute(owner: object, name: str, value: object) -> Iterator[None]:
     original = getattr(owner, name)
     setattr(owner, name, value)
     try:
