@@ -16,6 +16,7 @@ theme:
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: black, toggle: { icon: material/brightness-4, name: Follow the system's theme } }
 
 extra_css: [docs/site.css]
+extra_javascript: [docs/highlight.js]
 extra:
   polyfills: [iframe-worker.js] # runs the search in a folder; the plugin `offline` would fetch it from elsewhere
 

@@ -16,6 +16,7 @@ install_debian_tools() {
   local packages=()
   has java || packages+=(default-jre-headless)
   has chromium || packages+=(chromium)
+  has firefox-esr || packages+=(firefox-esr)
   has ip || packages+=(iproute2)
   has nft || packages+=(nftables)
   has etcd || packages+=(etcd-server)

@@ -213,17 +213,30 @@ def collect_state_edges() -> dict[tuple[State, State], tuple[On, ...]]:
     return {pair: tuple(events) for pair, events in sorted(edge_events.items())}
 
 
-def format_mermaid() -> str:
-    """Return the Mermaid diagram of all state changes, without self-transitions."""
-    lines = ["stateDiagram-v2", "    [*] --> WRITING: CREATE"]
+def format_diagrams() -> dict[str, str]:
+    """Return Mermaid diagrams by title, which together have all changes from one state to another.
+
+    A single one would be twice as wide as a page.
+    """
+    usual = ["[*] --> WRITING: CREATE", "EVICTED --> [*]: DELETE"]
+    moves = []
+    found = []
     for (source, target), events in collect_state_edges().items():
-        lines.append(f"    {source.name} --> {target.name}: {', '.join(on.name for on in events)}")
-    lines.append("    EVICTED --> [*]: DELETE")
-    return "\n".join(lines) + "\n"
+        arrow = f"{source.name} --> {target.name}: {'<br>'.join(on.name for on in events)}"
+        if {source, target} & {State.MIGRATING_OUT, State.MIGRATING_IN}:
+            moves.append(arrow)
+        elif On.FOUND in events:
+            found.append(arrow)
+        else:
+            usual.append(arrow)
+    parts = {"Writes and deletions": usual, "Moves": moves, "Another owner without a move": found}
+    return {title: "\n    ".join(["stateDiagram-v2", *arrows]) for title, arrows in parts.items()}
 
 
 def _format_diagram() -> str:
-    return f"## Diagram\n\n```mermaid\n{format_mermaid()}```\n"
+    diagrams = format_diagrams().items()
+    parts = [f"### {title}\n\n```mermaid\n{text}\n```\n" for title, text in diagrams]
+    return "\n".join(["## Diagrams\n", *parts])
 
 
 def _format_transitions() -> str:

@@ -66,9 +66,37 @@ export const scenarios = {
   },
 
   async "warnings and printed text are shown"({ page, data }) {
-    await compareWithCommand(page, data.unused_goal);
-    assert.match(await page.innerText("#stderr"), /`goal` is not checked/);
+    await compareWithCommand(page, data.warning);
+    assert.equal(await page.textContent("#stderr"), "careful\n");
     assert.equal(await page.textContent("#stdout"), "loaded\n");
+  },
+
+  async "a property that would be skipped is an error"({ page, data }) {
+    for (const { code } of [data.unused_goal, data.misspelled_options, data.property_under_main]) {
+      await check(page, code);
+      assert.equal(await readOutcome(page), "ERROR");
+    }
+  },
+
+  async "the failed property is in view above a long transcript"({ page }) {
+    await check(page, 'initial = 0\ndef successors(s): yield "step", s + 1\ndef is_small(s): return s < 200\ninvariants = [is_small]\n');
+    assert.equal(await page.innerText("#what"), "is_small: returned False");
+    assert.ok((await page.locator("#what").boundingBox()).y < 400);
+  },
+
+  async "states that nest without end are explained"({ page }) {
+    const steps = ["(s,)", '{"inner": s}', "Box(s)", "frozenset([s])"];
+    for (const step of steps) {
+      const code = `class Box:\n    def __init__(self, s): self.s = s\ninitial = 0\ndef successors(s): yield "wrap", ${step}\ninvariants = [lambda s: True]\n`;
+      assert.match(await check(page, code), /nested too deeply/, step);
+    }
+  },
+
+  async "logging prints in every check"({ page }) {
+    for (const word of ["first", "second"]) {
+      await check(page, `import logging\nlogging.basicConfig(level=logging.INFO)\nlogging.info("${word}")`);
+      assert.equal(await page.textContent("#stderr"), `INFO:root:${word}\n`);
+    }
   },
 
   async "verdicts and errors equal those of the command line"({ page, data }) {
@@ -88,7 +116,7 @@ export const scenarios = {
     await page.locator("#status", { hasText: /^Checking: 1 state after \d+ s/ }).waitFor();
     await page.click("#stop");
     assert.equal(await page.innerText("#status"), "Stopped after 1 state, without a verdict.");
-    await compareWithCommand(page, data.unused_goal);
+    await compareWithCommand(page, data.warning);
   },
 
   async "an edit during a check discards that check"({ page }) {
@@ -114,10 +142,23 @@ export const scenarios = {
     await other.close();
   },
 
+  async "each lesson has its own program and draft"({ page, context, address }) {
+    await type(page, "# my lock");
+    const other = await context.newPage();
+    await other.goto(`${address}lock.html#draft=commit`);
+    await other.locator(".cm-line", { hasText: "def can_vote" }).waitFor();
+    await type(other, "# my commit");
+    await other.close();
+    await page.reload();
+    await waitForEditor(page);
+    assert.deepEqual(await readLines(page), ["# my lock"]);
+  },
+
   async "shared code runs only when asked, and keeps the reader's own"({ page }) {
     await type(page, 'print("shared ✓")');
     await page.click("#share");
     await page.waitForSelector("#link");
+    await page.locator("#copied", { hasText: /The link is copied|Copy this link/ }).waitFor();
     const link = await page.inputValue("#link");
     await type(page, "# my work");
 

@@ -120,8 +120,87 @@ export const scenarios = {
     await startLongSearch(page);
     await clickAtOnce(page, "#back");
     assert.equal(await page.innerText("#verdict"), "");
-    await clickAtOnce(page, "#forward", "#search"); // the search would be of the state that is being left
-    assert.deepEqual(await page.locator("#search, #verdict").allInnerTexts(), ["Search for a counterexample", ""]);
+  },
+
+  async "input during loading follows the choice, and the page shows that it is busy"({ page }) {
+    const chooseAndClick = (selector) => page.evaluate((clicked) => {
+      const menu = document.getElementById("world");
+      menu.value = "held_group";
+      menu.dispatchEvent(new Event("change"));
+      document.querySelector(clicked).click();
+      for (const animation of document.getAnimations()) animation.finish();
+      return getComputedStyle(document.getElementById("busy")).visibility;
+    }, selector);
+    for (const selector of ["#steps button", "#trace button", "#bugs input"]) {
+      await open(page, "world=put_pin_move&steps=0");
+      assert.equal(await chooseAndClick(selector), "visible");
+      await settle(page);
+      assert.match(page.url(), /#world=held_group$/);
+      assert.equal(await page.isHidden("#busy"), true);
+    }
+    await clickAtOnce(page, "#bugs input", "#steps button");
+    assert.match(page.url(), /#world=held_group&fault=evicts_ignore_pins$/);
+    await clickAtOnce(page, "#bugs input[name=evicts_ignore_refs]", "#search");
+    await page.locator("#violation", { hasText: "HOLD-1" }).waitFor();
+  },
+
+  async "Back returns to the trace of the previous world or bug"({ page }) {
+    await open(page, "world=put_pin_move&steps=0.0");
+    const trace = await readTrace(page);
+    await page.selectOption("#world", "held_group");
+    await settle(page);
+    await take(page, "a requests: ref g");
+    await clickAtOnce(page, "#bugs input");
+    for (const expected of [["a requests: ref g"], trace]) {
+      await page.evaluate(() => history.back());
+      await page.waitForFunction((count) => document.querySelectorAll("#trace li").length === count, expected.length);
+      assert.deepEqual(await readTrace(page), expected);
+    }
+  },
+
+  async "a client's card tells a refused line from one that has succeeded"({ page }) {
+    await open(page, "world=put_pin_move&steps=0.0.0.0.0.0.0.0.4");
+    assert.deepEqual((await page.locator(".client .done").allInnerTexts()).map((text) => text.trim()), ["create g at n1 unpinned", "write g whole"]);
+    assert.match(await page.innerText(".client"), /pin g\s+refused: NotSealed[^]*last response: Refused \(NotSealed\)/);
+  },
+
+  async "a step marks its new messages and what it has removed"({ page }) {
+    await open(page, "world=held_group");
+    await take(page, "a requests: pin g");
+    assert.deepEqual(await page.locator(".letter.changed").allInnerTexts(), ["\u2709 Pin"]);
+    await take(page, "directory receives: Pin", "a requests: unpin g", "directory receives: Unpin");
+    assert.deepEqual(await page.locator("#stage .removed").allInnerTexts(), ["pin of a on copy 1", "\u2709 Unpin"]);
+  },
+
+  async "the refusals explain a pinned move and a directory that is down"({ page }) {
+    await open(page, `world=put_pin_move&steps=${Array(10).fill(0).join(".")}`);
+    assert.match(await page.textContent("#refused"), /target=n2\): [^]*A move with pinned skips this check/);
+    await take(page, "directory crashes");
+    assert.match(await page.innerText("#refused"), /the directory is down/);
+  },
+
+  async "a double click runs one event"({ page }) {
+    await open(page, "world=put_pin_move");
+    for (const detail of [1, 2]) {
+      await page.locator("#steps button").first().dispatchEvent("click", { detail });
+      await settle(page);
+    }
+    assert.equal((await readTrace(page)).length, 1);
+  },
+
+  async "Enter on a message, a fault or a search keeps the focus"({ page }) {
+    const cases = [
+      ["world=put_pin_move&steps=0", ".letter", "steps"],
+      ["world=put_pin_move", "#fault-steps button", "steps"],
+      ["world=held_group&fault=evicts_ignore_pins", "#search", "violation"],
+    ];
+    for (const [position, selector, next] of cases) {
+      await open(page, position);
+      const url = page.url();
+      await page.locator(selector).first().press("Enter");
+      await page.waitForFunction((before) => location.href !== before, url);
+      assert.equal(await page.evaluate(() => document.activeElement.closest("[id]")?.id), next);
+    }
   },
 
   async "a livelock names its stuck copy, also in a new tab"({ page, context }) {
@@ -134,6 +213,7 @@ export const scenarios = {
       await open(page, position);
       assert.match(await search(page), /^Found a livelock/);
       assert.match(await page.innerText("#violation"), stuck);
+      assert.equal(await page.locator("#trace .fatal").count(), 1);
       await other.goto(page.url());
       await other.locator("#violation", { hasText: stuck }).waitFor();
       assert.deepEqual(await readScreen(other), await readScreen(page));
@@ -196,6 +276,21 @@ export const scenarios = {
     assert.equal(await page.evaluate(() => scrollY > 800 && document.documentElement.scrollWidth <= innerWidth), true);
     const { y } = await page.locator("#groups").boundingBox();
     assert.ok(y >= 0 && y < 100, String(y));
+  },
+
+  async "a phone shows an event on its first screen, and the focused one below the bar"({ page }) {
+    await page.setViewportSize({ width: 390, height: 800 });
+    await open(page, "world=put_pin_move");
+    const first = page.locator("#steps button").first();
+    await page.evaluate(() => scrollTo(0, 0));
+    const { y, height } = await first.boundingBox();
+    assert.ok(y + height < 800, String(y));
+    await page.locator("#fault-steps button").last().focus();
+    await page.evaluate(() => scrollTo(0, 1200));
+    await page.keyboard.press("Enter");
+    await page.waitForSelector("#trace li");
+    const bar = await page.locator("#bar").boundingBox();
+    assert.ok((await first.boundingBox()).y >= bar.y + bar.height);
   },
 
   async "a failed download is reported"({ page, address }) {

@@ -1,15 +1,20 @@
-// Runs the scenarios of some files in one headless Chromium, and prints each one's error, or "", as JSON.
-// Usage: node run.mjs CHROMIUM ADDRESS FILE... < DATA.json
+// Runs the scenarios of some files in one headless browser, and prints each one's error, or "", as JSON.
+// Usage: node run.mjs BROWSER PROGRAM ADDRESS FILE... < DATA.json
 // A file exports `scenarios`, which share one tab, and `setUp`, which runs before the first of them.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import playwright from "../../build/play/node_modules/playwright-core/index.js";
 
-const [chromium, address, ...files] = process.argv.slice(2);
+const [browserName, executablePath, address, ...files] = process.argv.slice(2);
 const data = JSON.parse(readFileSync(0, "utf8"));
 const quiet = ["--disable-gpu", "--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"];
 const loopbackOnly = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1";
-const browser = await playwright.chromium.launch({ executablePath: chromium, args: [...quiet, loopbackOnly] });
+const loadDriver = async (name) => (await import(`../../build/play/node_modules/${name}/index.js`)).default;
+const launchers = {
+  chromium: async () => (await loadDriver("playwright-core")).chromium.launch({ executablePath, args: [...quiet, loopbackOnly] }),
+  // This channel drives an unpatched Firefox, over WebDriver BiDi.
+  firefox: async () => (await loadDriver("playwright-for-esr")).firefox.launch({ executablePath, channel: "moz-firefox", firefoxUserPrefs: { "network.dns.disabled": true } }),
+};
+const browser = await launchers[browserName]();
 const results = {};
 try {
   for (const file of files) {

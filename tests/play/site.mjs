@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 
 const LABEL_PX_MIN = 12;
+const CONTRAST_MIN = { label: 4.5, line: 3 }; // those of WCAG
 const FOLDER = new URL("../../build/site/", import.meta.url).href;
 
 async function findFirstHit(page, query) {
@@ -9,6 +10,36 @@ async function findFirstHit(page, query) {
   await page.waitForSelector("a[role=option]", { state: "detached" });
   await page.fill("input[role=combobox]", query);
   return page.locator("a[role=option]").first().evaluate((link) => link.hash);
+}
+
+/** Runs in the page. Returns the contrast of each label and line of a diagram with what is drawn behind it. */
+function measureContrasts(svg) {
+  const canvas = new OffscreenCanvas(1, 1).getContext("2d", { willReadFrequently: true });
+  const findLuminance = (...layers) => {
+    for (const color of ["white", ...layers]) {
+      canvas.fillStyle = color;
+      canvas.fillRect(0, 0, 1, 1);
+    }
+    const [red, green, blue] = [...canvas.getImageData(0, 0, 1, 1).data].map((byte) => byte / 255).map((c) => (c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4));
+    return 0.2126 * red + 0.7152 * green + 0.0722 * blue + 0.05;
+  };
+  const compare = (color, behind) => {
+    const both = [findLuminance(...behind, color), findLuminance(...behind)];
+    return Math.max(...both) / Math.min(...both);
+  };
+  const paper = getComputedStyle(document.body).backgroundColor;
+  const boxes = [...svg.querySelectorAll("rect")].filter((box) => getComputedStyle(box).fill !== "none");
+  const labels = [...svg.querySelectorAll("text")].map((text) => {
+    const { x, y, width, height } = text.getBoundingClientRect();
+    const covers = ({ left, right, top, bottom }) => left < x + width / 2 && x + width / 2 < right && top < y + height / 2 && y + height / 2 < bottom;
+    const behind = boxes.filter((box) => covers(box.getBoundingClientRect())).map((box) => getComputedStyle(box).fill);
+    return { kind: "label", what: text.textContent, contrast: compare(getComputedStyle(text).fill, [paper, ...behind]) };
+  });
+  const lines = [...svg.querySelectorAll("line, path, polyline, polygon")].map((line) => {
+    const { stroke, fill } = getComputedStyle(line);
+    return { kind: "line", what: line.outerHTML.slice(0, 80), contrast: compare(stroke === "none" ? fill : stroke, [paper]) };
+  });
+  return [...labels, ...lines];
 }
 
 export async function setUp({ context }) {
@@ -22,7 +53,7 @@ export async function setUp({ context }) {
 }
 
 export const scenarios = {
-  async "each diagram is drawn with readable labels"({ page, address, data }) {
+  async "each diagram fits its column, and is readable in both themes"({ page, address, data }) {
     for (const [name, count] of Object.entries(data)) {
       await page.goto(`${address}${name}.html`);
       // The theme replaces a diagram's source with a div once Mermaid has drawn it.
@@ -31,6 +62,16 @@ export const scenarios = {
         all.map((svg) => (parseFloat(getComputedStyle(svg).fontSize) * svg.getBoundingClientRect().width) / svg.viewBox.baseVal.width));
       assert.equal(sizes.length, count, name);
       assert.ok(sizes.every((size) => size >= LABEL_PX_MIN), `${name}: ${sizes}`);
+      const overflows = await page.locator("div.mermaid").evaluateAll((all) => all.map((each) => each.scrollWidth - each.clientWidth));
+      assert.deepEqual(overflows, Array(count).fill(0), name);
+      for (const theme of ["default", "slate"]) {
+        await page.evaluate((scheme) => document.body.setAttribute("data-md-color-scheme", scheme), theme);
+        for (const diagram of await page.locator("div.mermaid svg").all()) {
+          const parts = await diagram.evaluate(measureContrasts);
+          assert.deepEqual(new Set(parts.map(({ kind }) => kind)), new Set(["label", "line"]), name);
+          assert.deepEqual(parts.filter(({ kind, contrast }) => !(contrast >= CONTRAST_MIN[kind])), [], `${name} in the theme ${theme}`);
+        }
+      }
     }
   },
 
@@ -47,6 +88,17 @@ export const scenarios = {
     await page.click(".md-search__button");
     const hits = { "how do I rotate keys": "#rotate-a-key", k8s: "#kubernetes", replication: "#replication-and-migration", sytemd: "#systemd" };
     for (const [query, anchor] of Object.entries(hits)) assert.equal(await findFirstHit(page, query), anchor);
+  },
+
+  async "a found page highlights only whole words"({ page, address }) {
+    await page.goto(`${address}docs/client.html?h=pin`);
+    await page.waitForSelector("mark[data-md-highlight]");
+    const words = await page.locator("mark[data-md-highlight]").evaluateAll((all) => all.map((mark) => {
+      mark.parentNode.normalize();
+      return `${mark.previousSibling?.data?.match(/[a-z]*$/i) ?? ""}${mark.textContent}${mark.nextSibling?.data?.match(/^[a-z]*/i) ?? ""}`.toLowerCase();
+    }));
+    assert.ok(words.includes("pin") && words.includes("pins"));
+    assert.deepEqual(words.filter((word) => !/^pin(s|ned|ning)?$/.test(word)), []);
   },
 
   async "the search works in a folder"({ page }) {

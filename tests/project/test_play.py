@@ -54,9 +54,10 @@ def find_reason_to_skip_tests() -> str:
 pytestmark = pytest.mark.skipif(
     bool(find_reason_to_skip_tests()), reason=find_reason_to_skip_tests()
 )
-needs_chromium = pytest.mark.skipif(
-    shutil.which("chromium") is None, reason="chromium is not on the PATH"
-)
+BROWSERS = {"chromium": "chromium", "firefox": "firefox-esr"}
+"""The program of each browser."""
+CHROMIUM_ONLY = {"the theme follows the system's after the first visit": "emulate a color scheme"}
+"""The scenarios for which Firefox's driver lacks something, and what it cannot do."""
 
 
 def run_nodejs_script(script: str, *arguments: str, data: Any = None) -> Any:
@@ -111,7 +112,7 @@ class PageHandler(SimpleHTTPRequestHandler):
         pass
 
 
-def run_scenarios(folder: Path, files: Sequence[str], data: Any) -> dict[str, str]:
+def run_scenarios(browser: str, folder: Path, files: Sequence[str], data: Any) -> dict[str, str]:
     """Serve a folder, run these files' scenarios in one browser, and return each one's error."""
     handler = partial(PageHandler, directory=str(folder))
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
@@ -119,8 +120,8 @@ def run_scenarios(folder: Path, files: Sequence[str], data: Any) -> dict[str, st
         serving.start()
         try:
             address = f"http://127.0.0.1:{server.server_port}/"
-            chromium = str(shutil.which("chromium"))
-            return run_nodejs_script("run.mjs", chromium, address, *files, data=data)
+            program = str(shutil.which(BROWSERS[browser]))
+            return run_nodejs_script("run.mjs", browser, program, address, *files, data=data)
         finally:
             server.shutdown()
             serving.join()
@@ -135,37 +136,44 @@ def list_scenarios(files: Sequence[str]) -> list[str]:
     return re.findall(r'^  async "(.+)"\(', text, re.MULTILINE)
 
 
+@pytest.fixture(name="browser", scope="module", params=BROWSERS)
+def browser_fixture(request) -> str:
+    if shutil.which(BROWSERS[request.param]) is None:
+        pytest.skip(f"{BROWSERS[request.param]} is not on the PATH")
+    return request.param
+
+
 @pytest.fixture(name="playground_errors", scope="module")
-def playground_errors_fixture(tmp_path_factory) -> dict[str, str]:
+def playground_errors_fixture(browser, tmp_path_factory) -> dict[str, str]:
     folder = tmp_path_factory.mktemp("editor")
     programs = {
         title: {"code": code, "name": name, **run_check_command(folder, code, name)}
         for title, (name, code) in PROGRAMS.items()
     }
-    return run_scenarios(PLAY, PLAYGROUND_FILES, programs)
+    return run_scenarios(browser, PLAY, PLAYGROUND_FILES, programs)
 
 
 @pytest.fixture(name="site_errors", scope="module")
-def site_errors_fixture() -> dict[str, str]:
+def site_errors_fixture(browser) -> dict[str, str]:
     pages = ["README", "docs/architecture", "specs/lifecycle"]
     pages += [f"docs/learn/{lesson.name}" for lesson in LESSONS]
     diagrams = {
         page.replace("README", "index"): (ROOT / f"{page}.md").read_text().count("```mermaid")
         for page in pages
     }
-    return run_scenarios(SITE, SITE_FILES, diagrams)
+    return run_scenarios(browser, SITE, SITE_FILES, diagrams)
 
 
-@needs_chromium
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", list_scenarios(PLAYGROUND_FILES), ids=name_scenario)
 def test_playground_in_a_browser(playground_errors, scenario) -> None:
     assert not playground_errors[scenario], playground_errors[scenario]
 
 
-@needs_chromium
 @pytest.mark.processes
 @pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
 @pytest.mark.parametrize("scenario", list_scenarios(SITE_FILES), ids=name_scenario)
-def test_site_in_a_browser(site_errors, scenario) -> None:
+def test_site_in_a_browser(browser, site_errors, scenario) -> None:
+    if browser != "chromium" and scenario in CHROMIUM_ONLY:
+        pytest.skip(f"the driver of {browser} cannot {CHROMIUM_ONLY[scenario]}")
     assert not site_errors[scenario], site_errors[scenario]

@@ -47,7 +47,10 @@ PROGRAMS = {
         f"{COUNTER}if __name__ == '__main__': check_machine(0, successors, eventually=[is_nine])",
     ),
     "nesting": ("initial", COUNTER.replace("(state + 1) % 3", "[state]").replace("< 4", "!= 4")),
-    "warning": ("initial", f"{COUNTER}import logging\nlogging.warning('careful')\nprint('loaded')"),
+    "warning": (
+        "initial",
+        f"{COUNTER}import sys\nprint('careful', file=sys.stderr)\nprint('loaded')",
+    ),
     "safety": ("initial", TWO_PHASE),
     "unfair_stop": ("initial", TWO_PHASE.replace("if any(", "if all(") + TWO_PHASE_OPTIONS),
     "liveness_lesson": ("initial", read_examples("9_liveness.md")[0]),

@@ -2,6 +2,7 @@
 
 import gc
 import json
+import logging
 import random
 import re
 import sys
@@ -58,6 +59,8 @@ def test_every_event_and_name_is_explained(world):
     for _, shown in (position for seed in range(3) for position in walk(world, seed)):
         assert shown["violation"] is None
         assert [step["text"] for step in shown["next"] if not step["about"]] == []
+        explanations = [*(step["about"] for step in shown["next"]), *shown["names"].values()]
+        assert [text for text in explanations if re.search("`[a-z]", text)] == []
         texts = [step["text"] for step in shown["next"]]
         for step in shown["trace"][-1:]:
             texts += step["changes"] + [each["kind"] for each in step["sent"] + step["answers"]]
@@ -111,6 +114,16 @@ def test_trace_shows_holds_refusals_and_deferred_evictions():
     assert [answer["reason"] for answer in refused["trace"][3]["answers"]] == ["Pinned"]
     waits = follow("held_group", *pinned, "b requests: evict g wait", "directory receives: Evict")
     assert "eviction of g: none → deferred" in waits["trace"][3]["changes"]
+
+
+def test_script_shows_refused_skipped_and_unanswered_lines():
+    steps = [0] * 8 + [4]
+    while (shown := describe(OPENING, steps))["cluster"]["clients"]["a"]["alive"]:
+        steps.append(0)
+    outcomes = shown["cluster"]["clients"]["a"]["outcomes"]
+    assert [outcomes[line] for line in "0124"] == ["ok", "ok", "NotSealed", "skipped"]
+    client = describe(OPENING, steps, at=8)["cluster"]["clients"]["a"]
+    assert (client["outcomes"]["2"], client["response"]["kind"]) == ("no response", "WriteEnded")
 
 
 def test_trace_shows_a_batch_until_its_commit():
@@ -176,6 +189,8 @@ def test_livelock_is_shown_from_the_step_that_makes_it_certain():
     texts = [step["text"] for step in describe(world, steps, bug)["trace"]]
     lost = texts.index("lost on its way to n1: Free")
     assert describe(world, steps, bug, at=lost)["violation"] is None
+    assert describe(world, steps, bug, at=0)["fatal_step"] == lost + 1
+    assert describe(world, steps[:lost], bug)["fatal_step"] == 0
     assert (
         describe(world, steps, bug, at=lost + 1)["violation"]["distance"] == len(steps) - lost - 1
     )
@@ -286,3 +301,14 @@ def test_editor_reports_progress_once_per_interval(check, monkeypatch):
     assert check(COUNTER)["states"] == [1, 3, 4, 4]  # before each of the four states
     monkeypatch.setattr(editor, "PROGRESS_INTERVAL_S", 1_000)
     assert check(COUNTER)["states"] == [1]
+
+
+def test_editor_logs_to_the_streams_of_each_check(check):
+    code = (
+        "import logging\n"
+        "log = logging.getLogger('student')\n"
+        "log.addHandler(logging.StreamHandler())\n"
+        "log.warning('once')"
+    )
+    assert [check(code)["stderr"] for _ in range(2)] == ["once\n"] * 2
+    assert logging.getLogger("student").handlers == []

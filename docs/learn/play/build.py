@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import zipfile
 from pathlib import Path
@@ -26,6 +27,8 @@ PYODIDE_FILES = (
     "pyodide.asm.wasm",
     "python_stdlib.zip",
 )
+FIRST_PROGRAMS = {"commit": "9_liveness.md", "own": "own_machine.md"}
+"""The editor's further drafts, and the pages with whose first program they start."""
 
 
 def main() -> None:
@@ -50,6 +53,10 @@ def main() -> None:
     lesson = LESSONS[8]
     source = (package_folder() / lesson.file).read_text(encoding="utf-8")
     (FILES / "lock.txt").write_text(source.replace(lesson.right, lesson.wrong), encoding="utf-8")
+    for name, page in FIRST_PROGRAMS.items():
+        text = (HERE.parent / page).read_text(encoding="utf-8")
+        program, *_ = re.findall(r"(?ms)^```python\n(.*?)^```", text)
+        (FILES / f"{name}.txt").write_text(program, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -33,14 +33,15 @@ export class ClusterView {
 
   #renderProcess(kind, name, status, ...contents) {
     const address = name || kind;
-    const title = make("h3", {}, this.#term(kind), name && ` ${name}`, " ", status && renderFact(`${address} status`, status));
-    return make("article", { class: `process ${kind}${status ? " down" : ""}` }, title, contents, this.#renderMessages(address));
+    const title = make("h3", {}, this.#term(kind), name && ` ${name}`, " ", status && renderLabel(`${address} status`, status));
+    return make("article", { class: `process ${kind}${status ? " down" : ""}`, "data-process": address }, title, contents, this.#renderMessages(address));
   }
 
   #renderMessages(address) {
     const letters = this.cluster.network.map((message, index) => {
       const deliver = this.findDelivery(index);
-      const attributes = { class: "letter", title: message.about.replaceAll("`", ""), disabled: !deliver, onclick: deliver };
+      const equals = this.cluster.network.slice(0, index).filter(({ text }) => text === message.text).length;
+      const attributes = { class: "letter", "data-fact": `${message.text} ${equals}`, title: message.about.replaceAll("`", ""), disabled: !deliver, onclick: deliver };
       return message.to === address && make("button", attributes, `\u2709 ${message.kind}`);
     });
     return make("div", {}, letters);
@@ -56,10 +57,15 @@ export class ClusterView {
   #renderClient(name, client) {
     const lines = this.world.clients[name].map((line, at) => {
       const words = line.split(" ").map((word) => [this.#term(word), " "]);
-      return make("li", { class: (!client.alive || at < client.line) && "done" }, words);
+      const outcome = client.outcomes[at] ?? (client.alive ? "" : "not run");
+      const isRefused = /^[A-Z]/.test(outcome);
+      const note = outcome && outcome !== "ok" && renderLabel(`${name} line ${at}`, isRefused ? ["refused: ", this.#term(outcome)] : outcome);
+      return make("li", {}, make("span", { class: outcome === "ok" && "done" }, words), make("span", { class: `outcome${isRefused ? " refused" : ""}` }, note));
     });
-    const waiting = client.waits && make("p", { class: "busy" }, renderFact(`${name} waits`, "waiting for a response"));
-    return this.#renderProcess("client", name, !client.alive && "exited", make("ol", {}, lines), waiting);
+    const { kind, reason, text } = client.response ?? {};
+    const response = kind && make("p", {}, renderLabel(`${name} response ${text}`, "last response: ", this.#term(kind), reason && [" (", this.#term(reason), ")"]));
+    const waiting = client.waits && make("p", { class: "busy" }, renderLabel(`${name} waits`, "waiting for a response"));
+    return this.#renderProcess("client", name, !client.alive && "exited", make("ol", {}, lines), response, waiting);
   }
 
   #renderDirectory() {
@@ -99,12 +105,19 @@ export class ClusterView {
 }
 
 const renderFact = (key, ...contents) => make("span", { "data-fact": key }, contents);
-const renderEmpty = (name) => make("p", { class: "hint" }, renderFact(`${name} empty`, "empty"));
+/** A fact that describes something else, so that its end removes nothing. */
+const renderLabel = (key, ...contents) => make("span", { "data-fact": key, "data-label": true }, contents);
+const renderEmpty = (name) => make("p", { class: "hint" }, renderLabel(`${name} empty`, "empty"));
 
-/** Marks the facts in `after` that `before` lacks or shows differently, and returns `after`. */
+/** Marks the facts in `after` that `before` lacks or shows differently, adds those that are gone, and returns `after`. */
 export function markChanges(before, after) {
   const listFacts = (root) => [...root.querySelectorAll("[data-fact]")];
   const old = new Map(listFacts(before).map((fact) => [fact.dataset.fact, fact.textContent]));
   for (const fact of listFacts(after)) fact.classList.toggle("changed", old.get(fact.dataset.fact) !== fact.textContent);
+  const kept = new Set(listFacts(after).map((fact) => fact.dataset.fact));
+  for (const fact of listFacts(before).filter((each) => !kept.has(each.dataset.fact) && !("label" in each.dataset))) {
+    const address = fact.closest("[data-process]")?.dataset.process;
+    after.querySelector(`[data-process="${address}"]`)?.append(make("p", {}, make("del", { class: "removed" }, fact.textContent)));
+  }
   return after;
 }

@@ -1,12 +1,12 @@
-// The editor's page. It starts from the lock of lesson 8, or from the code in a link. Each of these has a draft of its own in the
+// The editor's page. It starts from the program of a lesson, or from the code in a link. Each of these has a draft of its own in the
 // browser's storage, so that a link never replaces the student's work.
-import { $, formatCount, showProblem } from "./dom.js";
+import { $, fill, formatCount, renderCode, showProblem } from "./dom.js";
 import { createEditor } from "./files/codemirror.js";
 import { decodeCode, encodeCode } from "./links.js";
 import { Python } from "./python.js";
 
 const OUTCOMES = {
-  FINE: "every property holds",
+  FINE: "the properties that are listed below hold",
   SAFETY: "an invariant fails, or the code raises",
   DEADLOCK: "a state enables no step",
   LIVENESS: "something that must happen may never happen",
@@ -14,6 +14,11 @@ const OUTCOMES = {
   INCOMPLETE: "the search reached a limit",
   ERROR: "the code cannot be checked",
 };
+const DRAFTS = new Map([
+  ["lock", { key: "pinfold draft", task: "Find the lease lock's bug, and fix `can_write` with a fencing token." }],
+  ["commit", { key: "pinfold draft commit", task: "Add the `check_options` of lesson 9 to find this protocol's bug." }],
+  ["own", { key: "pinfold draft own", task: "Repair the guide's two-phase commit." }],
+]);
 const IDLE = "Press Check, or Ctrl+Enter, to explore every order of steps.";
 
 let python = startPython();
@@ -35,7 +40,8 @@ function startPython() {
 
 /** Returns the code that the page starts from, and the storage key of its draft. */
 async function loadOrigin() {
-  const link = new URLSearchParams(location.hash.slice(1)).get("code");
+  const params = new URLSearchParams(location.hash.slice(1));
+  const link = params.get("code");
   if (link !== null) {
     try {
       return { code: await decodeCode(link), key: `pinfold draft of ${link}`, isShared: true };
@@ -43,9 +49,10 @@ async function loadOrigin() {
       showProblem("This link is damaged or incomplete. Your own code is shown instead.");
     }
   }
-  const response = await fetch("files/lock.txt");
-  if (!response.ok) throw new Error(`lock.txt was not downloaded (status ${response.status})`);
-  return { code: await response.text(), key: "pinfold draft", isShared: false };
+  const name = DRAFTS.has(params.get("draft")) ? params.get("draft") : "lock";
+  const response = await fetch(`files/${name}.txt`);
+  if (!response.ok) throw new Error(`${name}.txt was not downloaded (status ${response.status})`);
+  return { code: await response.text(), ...DRAFTS.get(name), isShared: false };
 }
 
 function useStorage(action) {
@@ -75,6 +82,7 @@ function followOtherTab({ key }) {
 function showUncheckedCode() {
   $("reset").disabled = $("edited").hidden = editor.getText() === origin.code;
   $("link").hidden = true;
+  $("copied").textContent = "";
   clearReport();
   showStatus(IDLE);
 }
@@ -86,7 +94,7 @@ function showStatus(text, outcome = "") {
 
 function clearReport() {
   for (const id of ["stderr", "result", "stdout"]) $(id).textContent = "";
-  for (const id of ["stderr", "result", "printed"]) $(id).hidden = true;
+  for (const id of ["what", "stderr", "result", "printed"]) $(id).hidden = true;
 }
 
 function setRunning(check) {
@@ -131,9 +139,11 @@ function appendOutput(id, panel, text) {
   $(panel).hidden = false;
 }
 
-function showResult({ command, outcome, text }) {
+function showResult({ command, outcome, what, text }) {
   setRunning(null);
   showStatus(`${outcome}: ${OUTCOMES[outcome]}`, outcome);
+  $("what").textContent = what ?? ""; // it is also the transcript's last line, which may be out of view
+  $("what").hidden = !what;
   $("result").textContent = command ? `$ ${command}\n${text}` : text;
   $("result").hidden = false;
 }
@@ -156,10 +166,16 @@ async function share() {
   $("link").value = link;
   $("link").hidden = false;
   $("link").select();
-  navigator.clipboard?.writeText(link).catch(() => {}); // the field shows the link in any case
+  try {
+    await navigator.clipboard.writeText(link);
+    $("copied").textContent = "The link is copied.";
+  } catch {
+    $("copied").textContent = "Copy this link."; // the browser does not let the page do it
+  }
 }
 
 $("own").hidden = origin.isShared;
+fill($("task"), renderCode(origin.task ?? ""));
 $("shared").hidden = !origin.isShared;
 $("check").disabled = $("share").disabled = false;
 showUncheckedCode();

@@ -12,8 +12,11 @@ const { worlds, glossary } = await python.call("list_worlds");
 const startOf = (world, bug = "") => ({ world, bug, steps: [], at: 0 });
 const findWorld = (name) => worlds.find((world) => world.name === name);
 
+const isSameChoice = (one, other) => one.world === other.world && one.bug === other.bug;
+
 let shown = null; // the position on the screen
 let wanted = null; // the position that was requested last
+let isUsingKeyboard = false; // whether Enter or Space has pressed the last button: only then may the page move
 let search = null; // the AbortController of the running search
 
 /** Shows a position, unless another is requested meanwhile. `notes` are the `verdict` and `problem` that belong to it. */
@@ -24,10 +27,11 @@ async function go(position, notes = {}) {
   try {
     const page = await python.call("describe_position", [position.world, position.bug, position.steps, position.at]);
     if (wanted !== position) return;
-    stopSearch(); // it would belong to the previous position
     render(position, page);
+    // Another world or bug gets an entry of its own, so that the browser's Back returns to the trace. A link already has one.
+    const isNewEntry = shown && !isSameChoice(shown, position) && location.hash === formatUrl(shown);
+    history[isNewEntry ? "pushState" : "replaceState"](null, "", formatUrl(position));
     shown = position;
-    history.replaceState(null, "", formatUrl(position));
     $("verdict").textContent = notes.verdict ?? "";
     showProblem(notes.problem ?? "");
   } catch (error) {
@@ -39,6 +43,11 @@ async function go(position, notes = {}) {
   }
   $("loading").hidden = true;
   $("app").ariaBusy = false;
+}
+
+/** Goes to a position that a control on the screen leads to, unless another world or bug is loading: that would undo the choice. */
+function goWithin(position) {
+  if (isSameChoice(position, wanted)) go(position);
 }
 
 const describeBadLink = (cause) => `This link cannot be opened: ${cause}. The start of the first world is shown instead.`;
@@ -72,7 +81,7 @@ function moveBy(distance) {
 }
 
 async function startSearch() {
-  const position = shown;
+  const position = wanted; // it may still be loading
   const { signal } = (search = new AbortController());
   const onProgress = (count) => signal.aborted || ($("verdict").textContent = `Exploring every order of events: ${formatCount(count, "state")} so far.`);
   $("search").textContent = "Stop the search";
@@ -99,23 +108,33 @@ function stopSearch() {
 
 function render(position, page) {
   const world = findWorld(position.world);
-  const take = (index) => () => go(extend(position, index));
-  const hadFocus = document.activeElement?.closest("#steps, #fault-steps, #stage, #trace");
+  // The second click of a double click would run the event that has moved under the pointer.
+  const take = (index) => (click) => click.detail === 2 || goWithin(extend(position, index));
+  const focused = document.activeElement;
+  const wasInTrace = Boolean(focused.closest("#trace"));
   $("app").hidden = false;
   renderChoices(world, position.bug);
   renderCluster(world, page, take);
   renderEvents(world, page, take);
-  renderTrace(position, page.trace);
-  renderRefusals(page.refused);
+  renderTrace(position, page);
+  renderRefusals(page);
   renderGlossary({ ...glossary, "The clients' scripts": world.verbs, "Messages, I/O and refusals on this page": page.names });
   $("search").disabled = Boolean(page.violation);
-  // The focused button was replaced, which would send the keyboard back to the top of the page.
-  if (hadFocus) hadFocus.querySelector("[aria-current] button, #steps button")?.focus({ preventScroll: true });
+  if (!focused.isConnected || focused.disabled) restoreFocus(wasInTrace, focused.id === "search");
+}
+
+/** Focuses the likely next control. Without that, the keyboard would be back at the top of the page. */
+function restoreFocus(wasInTrace, hasSearched) {
+  const violation = "#violation:not([hidden])";
+  const selectors = [wasInTrace && "#trace [aria-current] button", hasSearched && violation, "#steps button", violation, "#back"];
+  const next = selectors.map((selector) => selector && document.querySelector(selector)).find(Boolean);
+  next.focus({ preventScroll: true });
+  if (isUsingKeyboard) next.scrollIntoView({ block: "nearest" });
 }
 
 function renderChoices(world, chosenBug) {
   if (world.name !== shown?.world) {
-    const choose = ({ target }) => go(startOf(world.name, target.checked ? target.name : ""));
+    const choose = ({ target }) => world.name === wanted.world && go(startOf(world.name, target.checked ? target.name : ""));
     fill($("bugs"), Object.entries(world.bugs).map(([name, what]) => make("label", {}, make("input", { type: "checkbox", name, onchange: choose }), ` ${what}`)));
   }
   for (const box of $("bugs").querySelectorAll("input")) box.checked = box.name === chosenBug;
@@ -154,7 +173,7 @@ function renderEvents(world, page, take) {
   fill($("violation"), page.violation && renderViolation(page.violation));
 }
 
-function renderTrace(position, trace) {
+function renderTrace(position, { trace, fatal_step }) {
   const items = trace.map((step, index) => {
     const at = index + 1;
     const effects = [
@@ -165,7 +184,8 @@ function renderTrace(position, trace) {
     const attributes = { class: `${at > position.at ? "later" : ""} ${step.fault ? "fault" : ""}`, "aria-current": at === position.at && "step" };
     const nothing = step.message < 0 ? "no visible change" : "no visible change, except that the message is gone";
     const lines = (effects.length ? effects : [nothing]).map((effect) => make("small", {}, effect));
-    return make("li", attributes, make("button", { onclick: () => go({ ...position, at }) }, `${at}. `, make("span", { class: "name" }, step.text), lines));
+    const fatal = at === fatal_step && make("small", { class: "fatal" }, "After this step, no recovery is possible.");
+    return make("li", attributes, make("button", { onclick: () => goWithin({ ...position, at }) }, `${at}. `, make("span", { class: "name" }, step.text), lines, fatal));
   });
   fill($("trace"), items);
   // Scroll only the list: `scrollIntoView` would also move the page.
@@ -175,12 +195,13 @@ function renderTrace(position, trace) {
   $("forward").disabled = position.at === trace.length;
 }
 
-function renderRefusals(refusals) {
-  const items = refusals.map(({ ask, reason, why, check }) =>
-    make("li", {}, make("b", {}, ask), `: ${why}`, make("small", {}, `refusal ${reason}, precondition `, make("code", {}, check))));
-  $("refused").hidden = !items.length;
-  $("refused").firstElementChild.textContent = `Requests that would be refused now (${items.length})`;
-  fill($("refused").lastElementChild, items);
+function renderRefusals({ refused, cluster }) {
+  const isUp = cluster.directory.up;
+  const items = refused.map(({ ask, reason, why, check }) =>
+    make("li", {}, make("b", {}, ask), ": ", renderCode(why), make("small", {}, `refusal ${reason}, precondition `, make("code", {}, check))));
+  $("refused").hidden = isUp && !items.length;
+  $("refused").firstElementChild.textContent = `Requests that would be refused now (${isUp ? items.length : "the directory is down"})`;
+  fill($("refused").lastElementChild, isUp ? items : make("li", {}, "Every request waits until the directory has restarted."));
 }
 
 function renderGlossary(sections) {
@@ -189,6 +210,7 @@ function renderGlossary(sections) {
 }
 
 function onKey(event) {
+  isUsingKeyboard = event.key === "Enter" || event.key === " ";
   if (event.ctrlKey || event.altKey || event.metaKey || !shown) return;
   if (event.key === "ArrowLeft") moveBy(-1);
   else if (event.key === "ArrowRight") moveBy(1);
@@ -210,4 +232,5 @@ $("to-terms").onclick = (event) => {
 };
 addEventListener("hashchange", openUrl);
 addEventListener("keydown", onKey);
+addEventListener("pointerdown", () => (isUsingKeyboard = false));
 await openUrl();

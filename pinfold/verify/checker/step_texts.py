@@ -66,6 +66,26 @@ _PROCESS_EXPLANATIONS: Final = {
     "again": "The client has no response yet, and sends the same request again.",
     "gives up": "The client continues without a response.",
 }
+_PLAIN_MEANINGS: Final = {
+    "MoveAccepted": "A migration was accepted.",
+    "NameTaken": "A registration was refused, because another process has the node's name.",
+    "Sealed": "A write has finished, and all its data was verified against its manifest.",
+    "Reserve": "Allocate slots for a copy that a client will write.",
+    "CloneInstance": "Copy the data of one instance to another, and verify it.",
+    "Fetch": "Create a copy on this node from that on another node or in a store.",
+    "Move": "Migrate the authoritative copy to another node or to a shared store.",
+    "Read": "Read some blocks of a copy.",
+    "Register": "Register a node's process.",
+    "Unpin": "Release a pin.",
+    "Unref": "Release a ref.",
+    "Created": "The caller is now the writer of a new copy on a node.",
+    "Registered": "The directory has registered a node's process as a new incarnation.",
+    "PeerGone": "The registration of another node has ended.",
+    "Blocks": "The verified blocks of a copy.",
+    "Write": "Write some blocks to a reserved copy.",
+    "Spill": "Write this node's copy to a shared store.",
+}
+"""For the classes whose docstrings start with the names of their fields."""
 _CLIENT_EXIT: Final = "The client is done. Its session stays until it expires."
 
 
@@ -183,6 +203,8 @@ def list_payloads(body: Any) -> list[Any]:
 
 
 def explain_class(kind: type) -> str:
-    """Return the first sentence or clause of a class's docstring."""
+    """Return the first sentence or clause of a class's docstring, without field names."""
+    if kind.__name__ in _PLAIN_MEANINGS:
+        return _PLAIN_MEANINGS[kind.__name__]
     docstring = " ".join((kind.__doc__ or "").split())
     return re.split(r"(?<=[.?!;]) ", docstring, maxsplit=1)[0].replace(";", ".")

@@ -14,6 +14,8 @@ from pinfold.core.ids import State
 
 WRITING, LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN, EVICTING, EVICTED = State
 LOOPS: Final = (table.PIN, table.REF)
+STATES_IN_A_ROW_MAX: Final = 3
+"""More are wider than the site's column."""
 DIAGRAM: Final = re.compile(r"(?<=```mermaid\n).*?(?=```)", re.DOTALL)
 
 
@@ -34,7 +36,8 @@ class TablePart:
                     if target in self.states and (target is not state or rule in LOOPS):
                         labels.setdefault((state, target), []).append(self._format_label(rule))
         arrows = [f"    {a.name} --> {b.name}: {', '.join(on)}" for (a, b), on in labels.items()]
-        return "\n".join(["stateDiagram-v2", "    direction LR", *arrows, ""])
+        direction = "LR" if len(self.states) <= STATES_IN_A_ROW_MAX else "TB"
+        return "\n".join(["stateDiagram-v2", f"    direction {direction}", *arrows, ""])
 
     def _format_label(self, rule: Rule) -> str:
         checks = [check.name for check in rule.checks if check.name in self.checks]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import io
 import json
 import linecache
+import logging
+import sys
 import traceback
-from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +22,8 @@ FILE: Final = "lock.py"
 OUTPUT_CHARACTERS_MAX: Final = 20_000
 """A `print` in a step runs for every state, which could fill the browser's memory."""
 PROGRESS_INTERVAL_S: Final = 0.1
+BROWSER_RECURSION_MAX: Final = 200
+"""A browser's stack overflows before Python's own limit, which ends Python without a cause."""
 
 Report = Callable[[str], object]
 """Receives JSON with one key: "states" (found so far), "stdout" or "stderr"."""
@@ -47,13 +51,17 @@ def check_source(source: str, report: Report) -> str:
 
     `command` is the equivalent command, or "" if the code does not load. `outcome` is that of the
     result, or "ERROR". `text` is the transcript, or the error with its place in the code.
+    `what` is the transcript's verdict.
     """
     Path(FILE).write_text(source, encoding="utf-8")
     linecache.cache.pop(FILE, None)  # an edit may keep the file's size and time
+    if sys.platform == "emscripten":
+        sys.setrecursionlimit(BROWSER_RECURSION_MAX)
     command = ""
     with (
         redirect_stdout(_ReportedStream("stdout", report)),
         redirect_stderr(_ReportedStream("stderr", report)),
+        _restore_logging(),
     ):
         try:
             names = load_module(FILE)
@@ -63,7 +71,33 @@ def check_source(source: str, report: Report) -> str:
         except BadMachine as error:
             text = f"pinfold: {error}{_format_cause(error.__cause__)}"
             return json.dumps({"command": command, "outcome": "ERROR", "text": text})
-    return json.dumps({"command": command, "outcome": result.outcome, "text": str(result)})
+    verdict = {"outcome": result.outcome, "what": result.what, "text": str(result)}
+    return json.dumps({"command": command, **verdict})
+
+
+@contextmanager
+def _restore_logging() -> Iterator[None]:
+    """Remove the handlers that a check adds, which would keep writing to that check's streams."""
+
+    def list_handlers() -> list[tuple[logging.Logger, logging.Handler]]:
+        loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+        return [
+            (logger, handler)
+            for logger in loggers
+            if isinstance(logger, logging.Logger)
+            for handler in logger.handlers
+        ]
+
+    earlier = list_handlers()
+    level = logging.root.level
+    try:
+        yield
+    finally:
+        logging.root.setLevel(level)
+        for logger, handler in list_handlers():
+            # A library that the code has imported may have silenced itself.
+            if (logger, handler) not in earlier and not isinstance(handler, logging.NullHandler):
+                logger.removeHandler(handler)
 
 
 def _choose_name(names: dict[str, Any]) -> str:

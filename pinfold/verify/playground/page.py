@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.invariants import INVARIANTS
-from pinfold.verify.checker.livelock import find_livelock
+from pinfold.verify.checker.livelock import Livelock, find_livelock
 from pinfold.verify.checker.state_view import (
     STATES_MAX,
     build_state_view,
@@ -31,6 +31,7 @@ from pinfold.verify.checker.world import World
 from pinfold.verify.mutants import MUTANTS, planted
 from pinfold.verify.playground import terms
 from pinfold.verify.playground.changes import describe_cluster, list_changes, list_stuck_work
+from pinfold.verify.playground.scripts import iter_line_outcomes
 from pinfold.verify.playground.worlds import BUGS_BY_WORLD, load_offered_world
 
 LIVELOCK_STATES_MAX: Final = 150
@@ -84,10 +85,11 @@ def describe_position(name: str, bug: str, steps: Sequence[int], at: int) -> str
         view = build_state_view(world, state)
         page = {
             "trace": trace,
-            "before": describe_cluster(world, states[max(at - 1, 0)]),
-            "cluster": describe_cluster(world, state),
+            "before": _describe_after(world, states, trace[: max(at - 1, 0)]),
+            "cluster": _describe_after(world, states, trace[:at]),
+            "fatal_step": _find_fatal_step(world, states),
             "next": view["next"],
-            "refused": view["refused"],
+            "refused": [*map(_explain_refusal, view["refused"])],
             "violation": _describe_violation(world, state, view["broken"]),
             "is_quiescent": not world.why_not_quiescent(state),
         }
@@ -143,6 +145,7 @@ def _build_world(name: str, bug: str) -> World:
     # These caches would keep a world alive after this one has dropped it.
     _find_initial_state.cache_clear()
     _take_step.cache_clear()
+    _find_livelock.cache_clear()
     return World(load_offered_world(name))
 
 
@@ -173,7 +176,49 @@ def _take_step(world: World, state: State, index: int) -> _TakenStep | None:
         return None
     after = take_step(world, state, index)
     changes = list_changes(describe_cluster(world, state), describe_cluster(world, after))
-    return _TakenStep(after, describe_step(world, state, offered[index]) | {"changes": changes})
+    step = offered[index]
+    details = {"changes": changes, "lines": list(iter_line_outcomes(world, state, step))}
+    return _TakenStep(after, describe_step(world, state, step) | details)
+
+
+def _describe_after(
+    world: World, states: Sequence[State], trace: Sequence[dict[str, Any]]
+) -> dict[str, Any]:
+    """Return the cluster after these steps, with what each client's script has met so far."""
+    cluster = describe_cluster(world, states[len(trace)])
+    clients = cluster["clients"]
+    for client in clients.values():
+        client |= {"outcomes": {}, "response": None}
+    for step in trace:
+        for name, line, outcome in step["lines"]:
+            clients[name]["outcomes"][line] = outcome
+        for answer in step["answers"]:
+            clients[answer["to"]]["response"] = answer
+    return cluster
+
+
+def _explain_refusal(refusal: dict[str, str]) -> dict[str, str]:
+    if refusal["check"] == "unpinned_or_allowed":
+        return refusal | {"why": f"{refusal['why']}. A move with `pinned` skips this check"}
+    return refusal
+
+
+@lru_cache(maxsize=256)
+def _find_livelock(world: World, state: State, states_max: int) -> Livelock | None:
+    # A step that violates an invariant is shown once the trace has come to it.
+    with suppress(InvariantViolation):
+        return find_livelock(world, state, states_max)
+    return None
+
+
+def _find_fatal_step(world: World, states: Sequence[State]) -> int:
+    """Return the number of the step from which the trace's livelock is certain, or 0."""
+    if not _find_livelock(world, states[-1], LIVELOCK_STATES_MAX):
+        return 0
+    number = len(states) - 1
+    while number and _find_livelock(world, states[number - 1], FAULT_FREE_STATES_MAX):
+        number -= 1
+    return number
 
 
 def _find_steps_into_cycle(world: World, steps: Sequence[int]) -> list[int]:
@@ -190,19 +235,17 @@ def _describe_violation(
         is_deadlock = broken["outcome"] == "DEADLOCK"
         stuck = list_stuck_work([describe_cluster(world, state)]) if is_deadlock else []
         return broken | {"what": _HOLD_ID.sub("a hold", broken["what"]), "stuck": stuck}
-    # A step that violates an invariant is shown once the trace has come to it.
-    with suppress(InvariantViolation):
-        if livelock := find_livelock(world, state, LIVELOCK_STATES_MAX):
-            clusters = [describe_cluster(world, each) for each in livelock.recurring]
-            return {
-                "outcome": "LIVENESS",
-                "invariant": "LIVE-1",
-                "promise": INVARIANTS["LIVE-1"].statement,
-                "stuck": list_stuck_work(clusters),
-                "distance": len(livelock.approach) - 1,
-                "cycle": _list_step_texts(world, livelock.cycle),
-            }
-    return None
+    livelock = _find_livelock(world, state, LIVELOCK_STATES_MAX)
+    if livelock is None:
+        return None
+    return {
+        "outcome": "LIVENESS",
+        "invariant": "LIVE-1",
+        "promise": INVARIANTS["LIVE-1"].statement,
+        "stuck": list_stuck_work([describe_cluster(world, each) for each in livelock.recurring]),
+        "distance": len(livelock.approach) - 1,
+        "cycle": _list_step_texts(world, livelock.cycle),
+    }
 
 
 def _list_step_texts(world: World, states: Sequence[State]) -> list[str]:

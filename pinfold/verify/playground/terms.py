@@ -32,7 +32,10 @@ GLOSSARY: Final = {
     "Data": {
         "group": "One cache entry, which consists of blocks of a model's keys and values.",
         "put": "Storing a group: a create reserves space, and a write fills it.",
-        "epoch": "A number that rises whenever a group's state or owner changes.",
+        "epoch": (
+            "A number that rises whenever a group's state or owner changes. It jumps, because it "
+            "is taken from a counter of all the directory's changes."
+        ),
         "copy": "A group's data in one place. The page numbers copies as they appear.",
         "owner": "The node that has the AUTHORITATIVE copy.",
         "migration": "A move of a group from its owner, the source, to a target.",

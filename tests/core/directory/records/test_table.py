@@ -383,8 +383,9 @@ def test_lifecycle_spec_covers_transitions_states_and_effects() -> None:
 
 
 def test_lifecycle_diagram_shows_exactly_all_state_changes() -> None:
+    lines = "\n".join(lifecycle.format_diagrams().values()).splitlines()
     drawn = {
-        line.strip().partition(":")[0] for line in lifecycle.format_mermaid().splitlines()[2:-1]
+        line.strip().partition(":")[0] for line in lines if "-->" in line and "[*]" not in line
     }
     assert drawn == {
         f"{transition.state.name} --> {to.name}"
