@@ -216,6 +216,8 @@ class MachineSearch:
         key, layout = frozen = self._freeze(state)
         count = len(self.states)
         number = self._numbers.setdefault(frozen if self._is_exact else key, count)
+        if self._freezer.has_deep_sets:
+            self._uses_marshal = False
         if data and self._freezer.is_marshal_exact():
             self._marshaled[data] = number
         if number == count:

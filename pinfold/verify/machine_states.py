@@ -25,6 +25,8 @@ NAMED_TYPES: Final = (type, Enum, ModuleType, CodeType)
 """The types whose instances are compared by identity."""
 MARSHAL_VERSION: Final = 2
 """The last format that depends only on values and types, and not on reference counts."""
+SET_DEPTH_MAX: Final = 4
+"""Each level of nested sets doubles the time that `marshal` takes."""
 
 _DEFAULT_REPR: Final = re.compile(r"<[\w.<>]+ object at 0x([0-9a-fA-F]+)>")
 _EXACT: Final = frozenset({str, int, type(None)})
@@ -48,6 +50,9 @@ class Freezer:
         self._mutables: dict[int, tuple[int, Any]] = {}
         self._parts: list[Any] = []
         self._has_objects = False
+        self._set_depth = 0
+        self.has_deep_sets = False
+        """Whether some state has nested its sets too deeply for `marshal`."""
 
     def freeze(self, state: Any) -> tuple[Any, tuple[Any, ...]]:
         """Return a key that is equal for equal states, and the layout, which equality ignores.
@@ -113,7 +118,11 @@ class Freezer:
         return values if _are_exact(map(type, values)) else map(self._convert, values)
 
     def _convert_set(self, values: Any) -> frozenset[Any]:
-        return frozenset(self._convert_all(values))
+        self._set_depth += 1
+        self.has_deep_sets |= self._set_depth > SET_DEPTH_MAX
+        key = frozenset(self._convert_all(values))
+        self._set_depth -= 1
+        return key
 
     def _note_mutable(self, value: Any) -> None:
         self._layout.append(self._mutables.setdefault(id(value), (len(self._mutables), value))[0])

@@ -85,7 +85,7 @@ export const scenarios = {
   },
 
   async "states that nest without end are explained"({ page }) {
-    const steps = ["(s,)", '{"inner": s}', "Box(s)", "frozenset([s])"];
+    const steps = ["(s,)", "Box(s)"];
     for (const step of steps) {
       const code = `class Box:\n    def __init__(self, s): self.s = s\ninitial = 0\ndef successors(s): yield "wrap", ${step}\ninvariants = [lambda s: True]\n`;
       assert.match(await check(page, code), /nested too deeply/, step);

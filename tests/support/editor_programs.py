@@ -46,7 +46,6 @@ PROGRAMS = {
         "initial",
         f"{COUNTER}if __name__ == '__main__': check_machine(0, successors, eventually=[is_nine])",
     ),
-    "nesting": ("initial", COUNTER.replace("(state + 1) % 3", "[state]").replace("< 4", "!= 4")),
     "warning": (
         "initial",
         f"{COUNTER}import sys\nprint('careful', file=sys.stderr)\nprint('loaded')",

@@ -160,6 +160,7 @@ def test_object_without_repr_prints_its_fields():
     assert str(result).startswith("  0  start: leases=[Lease(holder=Client(name='a'))]\n")
 
 
-def test_states_that_nest_without_end_are_explained():
+@pytest.mark.parametrize("wrap", [Client, lambda state: frozenset([state])])
+def test_states_that_nest_without_end_are_explained(wrap):
     with pytest.raises(BadMachine, match="nested too deeply"):
-        check_machine(Client(0), lambda state: [("wrap", Client(state))], [bool])
+        check_machine(1, lambda state: [("wrap", wrap(state))], [bool])

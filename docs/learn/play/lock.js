@@ -14,6 +14,9 @@ const OUTCOMES = {
   INCOMPLETE: "the search reached a limit",
   ERROR: "the code cannot be checked",
 };
+// The browser's stack can overflow before Python reaches its own limit, and explains that.
+const STACK_OVERFLOW = /call stack size|too much recursion/i;
+const TOO_DEEP = "A state is nested too deeply, or a function calls itself without end. Bound any value that contains its predecessor.";
 const DRAFTS = new Map([
   ["lock", { key: "pinfold draft", task: "Find the lease lock's bug, and fix `can_write` with a fencing token." }],
   ["commit", { key: "pinfold draft commit", task: "Add the `check_options` of lesson 9 to find this protocol's bug." }],
@@ -130,7 +133,7 @@ async function check() {
   } catch (error) {
     if (running !== own) return;
     stop(); // the code may have ended Python itself
-    showResult({ outcome: "ERROR", text: error.message });
+    showResult({ outcome: "ERROR", text: STACK_OVERFLOW.test(error.message) ? `${TOO_DEEP}\n\n${error.message}` : error.message });
   }
 }
 

@@ -6,7 +6,6 @@ import io
 import json
 import linecache
 import logging
-import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
@@ -22,8 +21,6 @@ FILE: Final = "lock.py"
 OUTPUT_CHARACTERS_MAX: Final = 20_000
 """A `print` in a step runs for every state, which could fill the browser's memory."""
 PROGRESS_INTERVAL_S: Final = 0.1
-BROWSER_RECURSION_MAX: Final = 200
-"""A browser's stack overflows before Python's own limit, which ends Python without a cause."""
 
 Report = Callable[[str], object]
 """Receives JSON with one key: "states" (found so far), "stdout" or "stderr"."""
@@ -55,8 +52,6 @@ def check_source(source: str, report: Report) -> str:
     """
     Path(FILE).write_text(source, encoding="utf-8")
     linecache.cache.pop(FILE, None)  # an edit may keep the file's size and time
-    if sys.platform == "emscripten":
-        sys.setrecursionlimit(BROWSER_RECURSION_MAX)
     command = ""
     with (
         redirect_stdout(_ReportedStream("stdout", report)),
