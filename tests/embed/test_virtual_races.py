@@ -61,6 +61,19 @@ def test_job_may_act_before_or_after_its_cancellation(timeout_s):
     assert collect(main, 60) == {("job",), ("job", "timeout"), ("timeout", "job")}
 
 
+def test_job_may_start_before_another_task_cancels_it_at_once():
+    async def main():
+        ran = []
+        task = asyncio.create_task(asyncio.to_thread(ran.append, "raced"))
+        await asyncio.sleep(0)
+        task.cancel()
+        asyncio.get_running_loop().run_in_executor(None, ran.append, "withdrawn").cancel()
+        await asyncio.sleep(1)
+        return tuple(ran)
+
+    assert collect(main, 10) == {(), ("raced",)}
+
+
 def test_job_outlasts_a_distant_timer_only_after_a_long_sleep():
     async def main(sleep_s):
         await asyncio.to_thread(time.sleep, sleep_s)  # noqa: TID251

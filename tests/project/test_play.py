@@ -31,6 +31,8 @@ ROOT = HERE.parent
 PLAY = ROOT / "docs" / "learn" / "play"
 SITE = ROOT / "build" / "site"
 FILES_MB_MAX = 15
+RUN_S_MAX = 900
+"""One run has all scenarios of a browser, and Firefox is about half as fast as Chromium."""
 PLAYGROUND_FILES = ("page.mjs", "editor.mjs")
 SITE_FILES = ("site.mjs",)
 
@@ -51,9 +53,10 @@ def find_reason_to_skip_tests() -> str:
     return "the code has changed since `make play`" if changed else ""
 
 
-pytestmark = pytest.mark.skipif(
-    bool(find_reason_to_skip_tests()), reason=find_reason_to_skip_tests()
-)
+pytestmark = [
+    pytest.mark.skipif(bool(find_reason_to_skip_tests()), reason=find_reason_to_skip_tests()),
+    pytest.mark.timeout(RUN_S_MAX + 60),
+]
 BROWSERS = {"chromium": "chromium", "firefox": "firefox-esr"}
 """The program of each browser."""
 CHROMIUM_ONLY = {"the theme follows the system's after the first visit": "emulate a color scheme"}
@@ -67,7 +70,7 @@ def run_nodejs_script(script: str, *arguments: str, data: Any = None) -> Any:
         input=json.dumps(data),
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=RUN_S_MAX,
         check=False,
     )
     assert run.returncode == 0, run.stderr[-2_000:]

@@ -82,6 +82,16 @@ class Jobs:
         self._workers.setdefault(executor, _Workers(count)).waiting.append(job)
         self._unrun[job] = None
         self._loop.call_soon(self._start_waiting_jobs, executor)
+        submitter = asyncio.current_task(self._loop)
+        cancel = job.future.cancel
+
+        def start_and_cancel(msg: Any = None) -> bool:
+            # A free thread may start before that callback, and so before another task cancels.
+            if asyncio.current_task(self._loop) is not submitter and self._draws.choose((0, 1)):
+                self._start_waiting_jobs(executor)
+            return cancel(msg)
+
+        vars(job.future)["cancel"] = start_and_cancel
         return job.future
 
     def _start_waiting_jobs(self, executor: Any) -> None:

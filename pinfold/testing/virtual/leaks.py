@@ -20,7 +20,7 @@ async def wait_for_releases(endpoints: Mapping[str, Endpoint]) -> list[str]:
     """Return a description of each leak that is left after `SETTLE_MS`."""
     loop = asyncio.get_running_loop()
     expired: dict[str, None] = {}
-    leaks = []
+    leaks: list[str] = []
     for _ in range(SETTLE_MS // POLL_MS):
         await asyncio.sleep(POLL_MS / 1_000 if leaks else 0.001)
         running = {name: each for name, each in endpoints.items() if not each.stopped}
@@ -35,7 +35,8 @@ async def wait_for_releases(endpoints: Mapping[str, Endpoint]) -> list[str]:
 
 
 def _get_state(endpoint: Endpoint) -> Any:
-    return endpoint.driver.machine.state
+    machine: Any = endpoint.driver.machine
+    return machine.state
 
 
 def _iter_clients(running: Mapping[str, Endpoint]) -> Iterator[tuple[str, Any]]:
