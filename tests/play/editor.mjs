@@ -11,7 +11,8 @@ async function type(page, code) {
   await page.locator(".cm-content").evaluate((editor, text) => {
     const clipboardData = new DataTransfer();
     clipboardData.setData("text/plain", text);
-    editor.dispatchEvent(new ClipboardEvent("paste", { clipboardData, bubbles: true }));
+    // Firefox drops the data of a `ClipboardEvent` that a script creates.
+    editor.dispatchEvent(Object.assign(new Event("paste", { bubbles: true }), { clipboardData }));
   }, code);
 }
 

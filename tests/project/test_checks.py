@@ -32,6 +32,7 @@ TOOLS = (
     "make",
     "java",
     "chromium",
+    "firefox-esr",
     "etcd",
     "etcdctl",
     "promtool",

@@ -91,7 +91,7 @@ class Jobs:
                 self._start_waiting_jobs(executor)
             return cancel(msg)
 
-        vars(job.future)["cancel"] = start_and_cancel
+        job.future.cancel = start_and_cancel  # type: ignore[method-assign]
         return job.future
 
     def _start_waiting_jobs(self, executor: Any) -> None:
