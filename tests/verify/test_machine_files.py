@@ -108,6 +108,8 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         "def goal(state): return state == 9\ninvariants = [lambda state: not goal(state)]",
         "def unfair(label): return False\ndef is_fair(label): return True",
         "for invariant in invariants: pass",
+        "check_options = {'fair': is_next}\nfair = ['next']",
+        "check_options = {'initial_states': None}\ninitial_states = []",
         "safe = {'goal': is_two}\nlive = {'eventually': [is_two]}\ncheck_options = safe",
         f"def test(): assert {CHECK}, eventually=[is_two])",
         guard(f"print({CHECK}, invariants, max_states=10, deadlocks=False, fair=None))"),
