@@ -3,11 +3,13 @@
 import asyncio
 import itertools
 import queue
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from time import monotonic as imported_monotonic  # noqa: TID251  # on virtual time
+from types import ModuleType
 
 import pytest
 
@@ -260,6 +262,18 @@ def test_imported_clock_sleeps_and_spinning_follow_virtual_time():
         return asyncio.get_running_loop().time()
 
     assert collect(main, 1) == {3.05}
+
+
+def test_installed_package_keeps_the_clock_that_it_has_imported(monkeypatch):
+    """pytest and Hypothesis time the test itself."""
+    package = ModuleType("installed")
+    vars(package).update(__file__="lib/site-packages/installed.py", read=imported_monotonic)
+    monkeypatch.setitem(sys.modules, "installed", package)
+
+    async def main():
+        return package.read is imported_monotonic
+
+    assert collect(main, 1) == {False}
 
 
 def test_sleep_of_a_job_delays_only_that_job():

@@ -109,7 +109,8 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         "def unfair(label): return False\ndef is_fair(label): return True",
         "for invariant in invariants: pass",
         "check_options = {'fair': is_next}\nfair = ['next']",
-        "check_options = {'initial_states': None}\ninitial_states = []",
+        "initial = [0]\ncheck_options = {'initial_states': initial}\n"
+        + guard("check_machine(successors=successors, initial_states=initial)"),
         "safe = {'goal': is_two}\nlive = {'eventually': [is_two]}\ncheck_options = safe",
         f"def test(): assert {CHECK}, eventually=[is_two])",
         guard(f"print({CHECK}, invariants, max_states=10, deadlocks=False, fair=None))"),
