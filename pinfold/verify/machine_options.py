@@ -131,7 +131,7 @@ def read_options(
     steps_max = max(states_max, STATES_MAX)
     return MachineOptions(
         invariants=_read_functions(invariants, "invariants"),
-        deadlocks=deadlocks,
+        deadlocks=bool(deadlocks),
         goal=goal,
         sometimes=_name_conditions(sometimes, "sometimes"),
         eventually=_read_eventualities(eventually),

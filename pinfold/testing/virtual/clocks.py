@@ -109,7 +109,7 @@ class _StandIns:
             }
             stand_ins[id(time.sleep)] = _make_sleep_stand_in()
             # `from time import monotonic` has copied the function into the application's modules.
-            for variables in (vars(time), *_iter_application_variables()):
+            for variables in (time.__dict__, *_iter_application_variables()):
                 for name, value in list(variables.items()):
                     if id(value) in stand_ins:
                         self._replaced.append((variables, name, value))
@@ -133,7 +133,7 @@ def _iter_application_variables() -> Iterator[dict[str, Any]]:
         is_foreign = package in sys.stdlib_module_names or package == "pinfold"
         is_plain = type(module) is ModuleType  # `vars` would load a lazy one
         if is_plain and not is_foreign and "-packages" not in str(vars(module).get("__file__")):
-            yield vars(module)
+            yield module.__dict__
 
 
 @contextmanager
