@@ -40,7 +40,16 @@ PROGRAMS = {
     "machine_beside_successors": ("machine", f"{DOOR}{RING}other = Machine()"),
     "machine_with_another_name": ("door", DOOR.replace("machine =", "door =")),
     "two_machines": ("machine", "from transitions import Machine\na, b = Machine(), Machine()"),
-    "unused_goal": ("initial", f"{COUNTER}goal = has_left\nprint('loaded')"),
+    "unused_goal": ("initial", f"{COUNTER}goal = has_left"),
+    "misspelled_options": ("initial", COUNTER + "check_option = {'sometimes': [is_nine]}"),
+    "property_under_main": (
+        "initial",
+        f"{COUNTER}if __name__ == '__main__': check_machine(0, successors, eventually=[is_nine])",
+    ),
+    "warning": (
+        "initial",
+        f"{COUNTER}import sys\nprint('careful', file=sys.stderr)\nprint('loaded')",
+    ),
     "safety": ("initial", TWO_PHASE),
     "unfair_stop": ("initial", TWO_PHASE.replace("if any(", "if all(") + TWO_PHASE_OPTIONS),
     "liveness_lesson": ("initial", read_examples("9_liveness.md")[0]),
