@@ -2,7 +2,7 @@
 
 KV is stored in chunks, for every token and layer. A recurrent layer's state cannot be cut back to
 an earlier token, so the prefill pauses to copy it, and a hit ends at such a pause. A call stores
-only once, after it has compared the weights again. See transformers models in specs/engines.md.
+only once, after it has compared the weights again. See specs/transformers.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The images of a call. Neither a pass nor a hit ends inside one.
 
-See images in transformers in specs/engines.md.
+See images in transformers in specs/transformers.md.
 """
 
 from __future__ import annotations

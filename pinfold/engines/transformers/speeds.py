@@ -1,7 +1,7 @@
 """Measures prefills, loads and stores, and skips the transfers that would lose time.
 
 A transfer loses time if it takes longer than computing its tokens. See slow caches in
-specs/engines.md.
+specs/transformers.md.
 """
 
 from __future__ import annotations

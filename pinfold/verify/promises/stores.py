@@ -153,7 +153,7 @@ def check_missing_object_is_looked_up_first(step: Step, page: Page) -> None:
         require(is_sought == needs_lookup, "INV-1", "{} mishandles the lookup of {}", page, copy)
 
 
-class Transfer(NamedTuple):
+class StoreTransfer(NamedTuple):
     """A finished transfer. `failure` is None if it has succeeded."""
 
     source: Copy
@@ -161,13 +161,13 @@ class Transfer(NamedTuple):
     failure: Reason | None
 
 
-def _find_transfer(step: Step) -> Transfer | None:
+def _find_transfer(step: Step) -> StoreTransfer | None:
     """Return the transfer whose result is the step's only fact."""
     if len(step.facts) == 1:
         for fact, target in iter_valid_facts(step, reports.CopyDone, reports.CopyFailed):
             source = find_owner(step.before.copies[step.before.group_of[target.id]])
             if source and target.role is INCOMING:
-                return Transfer(source, target, getattr(fact, "reason", None))
+                return StoreTransfer(source, target, getattr(fact, "reason", None))
     return None
 
 
