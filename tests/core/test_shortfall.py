@@ -180,7 +180,7 @@ def test_status_and_doctor_show_disk_smaller_than_configured(
     assert "n1: the SSD disk is 200KiB short of its configured capacity" in _format_status(
         report, []
     )
-    monkeypatch.setattr(probe, "fetch_status", lambda *_: report)
+    monkeypatch.setattr(probe, "fetch_status", lambda *_, **__: report)
     monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
     monkeypatch.setattr(probe, "fetch_node_status", lambda *_: SimpleNamespace(counters=()))
     config = load({})
