@@ -30,6 +30,7 @@ from pinfold.cli.common import (
 from pinfold.cli.revocation import (
     confirm_revocation,
     find_keys_at_directories,
+    is_directory_key_in_use,
     read_key_lists,
     revoke_keys,
 )
@@ -188,7 +189,9 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
     if kept := _list_cells_without_key(cli, who):
         # The record comes first, so that a repeated command still finds the key.
         revoked = revoke_keys(cli, who, {who: DIRECTORY})
-        write_atomically(Path(cli.config.settings.site.folder, CELLS_NAME), format_cells(kept))
+        if not is_directory_key_in_use(cli, who):  # or no new client could reach that directory
+            cells_file = Path(cli.config.settings.site.folder, CELLS_NAME)
+            write_atomically(cells_file, format_cells(kept))
     else:
         revoked = revoke_keys(cli, who)
     if not revoked and (unlisted := find_keys_at_directories(cli, who)):

@@ -86,10 +86,12 @@ def test_directory_that_runs_with_the_key_fails_the_command(site):
     directory = site.start("directory", WITH_OLD_KEY)
     for _ in range(2):
         assert f"directory tcp://{site.addresses[0]} still runs" in site.remove(site.old, code=1)
+    assert site.connect(timeout_ms=60_000).status().nodes == (), "new clients still reach it"
 
     stop(directory)
 
     assert "does not answer" in site.remove(site.old, code=1)
+    assert site.old.public not in Path("site/cells").read_text()
     with pytest.raises(AssertionError, match="key is retired"):
         site.start("directory", WITH_OLD_KEY)
 
@@ -97,6 +99,8 @@ def test_directory_that_runs_with_the_key_fails_the_command(site):
 def test_node_that_lacks_the_new_key_fails_the_command(site, monkeypatch):
     directory = site.start("directory", WITH_OLD_KEY)
     site.start_node("--endpoints=@../old-cells")
+    admin = read_key(Path("site/admin.key")).pair
+    wait_until(lambda: site.is_obeyed(admin), "the node has the allowlist")
     stop(directory)
     site.start("directory")
     monkeypatch.setattr("pinfold.cli.revocation.SETTLE_MS", 0)
