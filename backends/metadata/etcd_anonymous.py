@@ -34,13 +34,15 @@ def try_anonymous_write(anonymous: EtcdClient, tls_endpoint: str) -> AnonymousWr
     `tls_endpoint` is that member's endpoint, or "" if it has no TLS.
     """
     with closing(anonymous):
+        # First, because gRPC would log that refusal as corrupt data.
+        if tls_endpoint and _demands_certificate(tls_endpoint):
+            return AnonymousWrite.REFUSED
         try:
             anonymous.delete_once(PROBE_KEY, TIMEOUT_S)
         except StoreDenied:
             return AnonymousWrite.REFUSED
         except StoreError:
-            is_refused = tls_endpoint and _demands_certificate(tls_endpoint)
-            return AnonymousWrite.REFUSED if is_refused else AnonymousWrite.UNANSWERED
+            return AnonymousWrite.UNANSWERED
     return AnonymousWrite.ACCEPTED
 
 
