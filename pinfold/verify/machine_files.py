@@ -37,7 +37,7 @@ def refuse_skipped_properties(names: dict[str, Any], checked_name: str) -> None:
     for name in module.source.list_unread_variables():
         if name in names and name != checked_name:
             module.refuse_misplaced_variable(name)
-    for call in module.source.list_main_calls():
+    for call in module.source.list_program_calls():
         module.refuse_skipped_arguments(call)
 
 
@@ -70,12 +70,12 @@ class _Module:
                 text = f"{argument}=" if argument else "**"
                 raise BadMachine(
                     f"line {call.line} passes `{text}{ast.unparse(expression):.80}` to "
-                    "`check_machine` under `__main__`, which this check does not run: "
-                    f"{_advise(argument)}, outside that block"
+                    "`check_machine`, but this check would skip it: "
+                    f"{_advise(argument)}, and not under `__main__`"
                 )
 
     def _is_covered(self, argument: str, expression: ast.expr) -> bool:
-        """Return whether the command checks all that an expression under `__main__` passes."""
+        """Return whether the command checks all that an expression of the program passes."""
         if isinstance(expression, ast.Constant):
             return not self._is_skipped(argument, expression.value)
         if isinstance(expression, ast.Name) and expression.id in self._names:
@@ -83,7 +83,7 @@ class _Module:
             if argument:
                 return not self._is_skipped(argument, value)
             return not (isinstance(value, dict) and self._find_skipped_key(value))
-        is_given = bool(self._given.get(argument))
+        is_given = bool(self._given.get(argument) if argument else self._names.get("check_options"))
         if argument in ("deadlocks", "initial_states"):
             return is_given
         return is_given and self.source.is_evaluated_at_load(expression)

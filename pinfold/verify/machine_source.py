@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 _NO_PROPERTIES: Final = ("initial", "successors", "max_states")
 _INVARIANTS_POSITION: Final = 2
+_DEFINITIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _CONVERSIONS: Final = ("list", "tuple", "dict")
 
 
@@ -29,6 +30,8 @@ class MachineSource:
         self._functions = {
             each.name: each for each in tree.body if isinstance(each, ast.FunctionDef)
         }
+        program = _walk(each for each in tree.body if not isinstance(each, _DEFINITIONS))
+        self._program = _add_called_functions(program, self._functions)
         self._main = _add_called_functions(guarded, self._functions)
         self._check_names = {"check_machine"} | {
             each.asname
@@ -64,11 +67,11 @@ class MachineSource:
         bound = dict.fromkeys(map(_get_bound_name, self._loaded))
         return [name for name in bound if name and name not in read]
 
-    def list_main_calls(self) -> list[CheckCall]:
-        """Return the calls that run only if the module is the program."""
+    def list_program_calls(self) -> list[CheckCall]:
+        """Return the calls that run if the module is the program."""
         return [
             CheckCall(each.lineno, list(self._iter_arguments(each)))
-            for each in self._main
+            for each in self._program
             if isinstance(each, ast.Call) and self._is_check(each)
         ]
 
@@ -124,9 +127,30 @@ class MachineSource:
             case ast.Call(ast.Name(function), args, keywords) if function in _CONVERSIONS:
                 named = [(each.arg or "", each.value) for each in keywords]
                 return [*((argument, each) for each in args), *named]
+            case ast.Name(name) if not argument and name in self._list_keyword_parameters():
+                return self._list_extra_keywords(name)
             case ast.Name(name):
                 return [(argument, each) for each in self._list_main_values(name)] or None
         return None
+
+    def _list_keyword_parameters(self) -> dict[str, list[ast.FunctionDef]]:
+        """Return the functions that have a `**` parameter, by its name."""
+        functions: dict[str, list[ast.FunctionDef]] = {}
+        for function in self._functions.values():
+            if function.args.kwarg:
+                functions.setdefault(function.args.kwarg.arg, []).append(function)
+        return functions
+
+    def _list_extra_keywords(self, parameter: str) -> list[tuple[str, ast.expr]]:
+        """Return what the program passes to, or puts into, a `**` parameter."""
+        extra = [("", each) for each in self._list_main_values(parameter)]
+        for function in self._list_keyword_parameters()[parameter]:
+            named = {each.arg for each in (*function.args.args, *function.args.kwonlyargs)}
+            for node in self._program:
+                if isinstance(node, ast.Call) and ast.unparse(node.func) == function.name:
+                    keywords = [each for each in node.keywords if each.arg not in named]
+                    extra += [(each.arg or "", each.value) for each in keywords]
+        return extra
 
     def _list_main_values(self, name: str) -> list[ast.expr]:
         """Return what the code under `__main__` puts into a variable or a parameter."""

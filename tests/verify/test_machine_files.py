@@ -79,6 +79,10 @@ def test_misplaced_or_misspelled_variable_is_refused(check, text):
         (guard(f"invariants.append(is_two)\n{CHECK}, invariants)"), "invariants=is_two"),
         (guard(f"def local(s): return s\n{CHECK}, [local])"), "invariants=local"),
         (guard("check_machine(successors=successors, initial_states=[5])"), "initial_states=[5]"),
+        (f"result = {CHECK}, invariants, goal=is_two)", "goal=is_two"),
+        (f"def main(): {CHECK}, goal=is_two)\nmain()", "goal=is_two"),
+        (f"def run(**kw): {CHECK}, **kw)\n" + guard("run(goal=is_two)"), "goal=is_two"),
+        ("def more(): return {'goal': is_two}\n" + guard(f"{CHECK}, **more())"), "**more()"),
         (f"def main(f): {CHECK}, goal=f)\n" + guard("main(is_two)"), "goal=is_two"),
         (
             "from pinfold import check_machine as run\n" + guard("run(0, successors, goal=is_two)"),
@@ -116,6 +120,13 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         guard(f"print({CHECK}, invariants, max_states=10, deadlocks=False, fair=None))"),
         guard(f"for each in invariants: {CHECK}, [each])"),
         guard(f"invariants = list(invariants)\n{CHECK}, invariants)"),
+        f"check_options = {{'goal': is_two}}\nresult = {CHECK}, invariants, **check_options)",
+        "def options(): return {'goal': is_two}\ncheck_options = options()\n"
+        + guard(f"{CHECK}, invariants, **options())"),
+        f"check_options = {{'goal': is_two}}\ndef run(limit=9, **kw): {CHECK}, **kw)\n"
+        + guard("run(limit=5, **check_options)"),
+        "check_options = {'goal': is_two}\n"
+        f"def run(**extra): {CHECK}, **(check_options | extra))\n" + guard("run()"),
         f"def main(functions): {CHECK}, functions)\n" + guard("main(invariants)"),
         "invariants = [partial(is_small)]\n" + guard(f"{CHECK}, [partial(is_small)])"),
         "check_options = {'goal': is_two}\n" + guard(f"{CHECK}, invariants, **check_options)"),
