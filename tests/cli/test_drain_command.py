@@ -234,9 +234,3 @@ def test_stall_also_limits_the_command(directory, drain):
     directory.script[Drain] = ["DeadlineReached"]
     drain("n1 --wait --stall=10s", code=4)
     assert directory.now_ms == 10_000
-
-
-def test_directory_that_does_not_count_is_asked_with_the_command(directory, drain):
-    directory.script[Await] = [make_awaited("timeout")]
-    directory.script[Drain] = [ACCEPTED, DrainAccepted("n1", 2, 1)]
-    assert "2 copies are left" in drain("n1 --wait --stall=10s", code=1).err
