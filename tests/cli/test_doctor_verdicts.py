@@ -234,7 +234,7 @@ def test_one_stall_of_the_host_is_no_broken_clock(monkeypatch, sleeps_ms, verdic
     ],
 )
 def test_refused_key_is_no_timeout(monkeypatch, error_type, cause, problems, text):
-    def fail(*_):
+    def fail(*_, **__):
         error = error_type("no answer")
         if cause is not None:
             error.cause = cause
@@ -242,7 +242,7 @@ def test_refused_key_is_no_timeout(monkeypatch, error_type, cause, problems, tex
 
     monkeypatch.setattr(probe, "fetch_status", fail)
     monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
-    findings = judge_cell(cluster._probe_directory(("a",), "", 1))
+    findings = judge_cell(cluster._probe_directory(("a",), load({}).settings.keys, 1))
     assert describe_problems(findings) == problems
     assert findings[0].sentence.endswith(text)
 
