@@ -15,6 +15,7 @@ NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as 
 CLIENT = """
 import os, sys
 import pinfold
+from pinfold.backends.checksums import get_checksum_function
 
 endpoint, user = sys.argv[1:]
 key = pinfold.Key("chat", "m", "r", pinfold.Layout(), "secret", 1)
@@ -28,7 +29,9 @@ def read(timeout_ms):
         return f"{failed.refusal.reason} {failed}"
 
 
-read(100)  # imports the modules, which the user may be unable to read
+# Import the modules, which the user may be unable to read. A refused read verifies no checksum.
+read(100)
+get_checksum_function("xxh3")
 os.setuid(int(user))
 print(read(60_000))
 """
