@@ -12,15 +12,12 @@ compiled only once, in the self-test, and never while a request waits.
 # pyright: reportInvalidTypeForm=false
 # Triton reads the annotations, so this module must not postpone them.
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import triton
 import triton.language as tl
 
 from pinfold.backends.device.buffer import Batch
-
-Launch: TypeAlias = Any
-"""A kernel with its grid. It takes plain values and options, which its signature does not show."""
 
 TILE_KIB: Final = 8
 """What one program sums or copies at a time."""
@@ -36,12 +33,17 @@ _MERGE_KEY: Final = tl.constexpr(32)
 _STATE: Final = tl.constexpr(40)
 
 
+def _bind_grid(kernel: Any, *grid: int) -> Any:
+    """Return the kernel's launch, which takes plain values and options, unlike its signature."""
+    return kernel[grid]
+
+
 def compute_checksums(batch: Batch) -> None:
     """Queue the kernels that fill `batch.checksums`."""
     kibs = triton.cdiv(batch.block_bytes, 1_024)
     blocks = batch.data, batch.stride_bytes, batch.block_bytes, batch.constants, batch.sums
-    sum_each_kib: Launch = _sum_each_kib[triton.cdiv(kibs, TILE_KIB), batch.blocks]
-    walk_sums: Launch = _walk_sums[(batch.blocks,)]
+    sum_each_kib = _bind_grid(_sum_each_kib, triton.cdiv(kibs, TILE_KIB), batch.blocks)
+    walk_sums = _bind_grid(_walk_sums, batch.blocks)
     sum_each_kib(*blocks, TILE_KIB)
     walk_sums(*blocks, batch.checksums, WALK_STEPS, num_warps=1)
 
@@ -60,7 +62,7 @@ def _launch_copy(batch: Batch, *, is_gather: bool) -> None:
     segments = batch.blocks * batch.segments
     tiles = triton.cdiv(batch.block_bytes // batch.segments, TILE_KIB * 1_024)
     programs = max(1, min(tiles, COPY_PROGRAMS // segments))
-    copy_segments: Launch = _copy_segments[segments, programs]
+    copy_segments = _bind_grid(_copy_segments, segments, programs)
     copy_segments(
         batch.data,
         batch.stride_bytes,
