@@ -14,12 +14,10 @@ from pinfold.backends.metadata.etcd_client import EtcdClient
 TIMEOUT_S: Final = 3.0
 PROBE_KEY: Final = b"k/probe"
 """A key that never exists. Unlike a put, its deletion also gets an answer from a full etcd."""
-_CERTIFICATE_ALERTS: Final = (
-    "ALERT_CERTIFICATE_REQUIRED",
-    "ALERT_BAD_CERTIFICATE",
-    "ALERT_HANDSHAKE_FAILURE",
-)
+_CERTIFICATE_ALERTS: Final = ("ALERT_CERTIFICATE_REQUIRED", "ALERT_BAD_CERTIFICATE")
 """The endings of OpenSSL's names for the alerts with which servers demand a certificate."""
+_GENERIC_ALERT: Final = "ALERT_HANDSHAKE_FAILURE"
+"""TLS 1.2 can demand one with this alert too, but it has other causes, such as no common cipher."""
 
 
 class AnonymousWrite(Enum):
@@ -35,19 +33,21 @@ def try_anonymous_write(anonymous: EtcdClient, tls_endpoint: str) -> AnonymousWr
     """
     with closing(anonymous):
         # First, because gRPC would log that refusal as corrupt data.
-        if tls_endpoint and _demands_certificate(tls_endpoint):
+        alert = tls_endpoint and _read_handshake_alert(tls_endpoint)
+        if alert.endswith(_CERTIFICATE_ALERTS):
             return AnonymousWrite.REFUSED
         try:
             anonymous.delete_once(PROBE_KEY, TIMEOUT_S)
         except StoreDenied:
             return AnonymousWrite.REFUSED
         except StoreError:
-            return AnonymousWrite.UNANSWERED
+            is_refused = alert.endswith(_GENERIC_ALERT)
+            return AnonymousWrite.REFUSED if is_refused else AnonymousWrite.UNANSWERED
     return AnonymousWrite.ACCEPTED
 
 
-def _demands_certificate(endpoint: str) -> bool:
-    """Return whether a server answers a TLS handshake without a certificate with an alert.
+def _read_handshake_alert(endpoint: str) -> str:
+    """Return the alert with which a server answers a TLS handshake without a certificate, or "".
 
     gRPC reports that alert like any lost connection, which proves nothing.
     """
@@ -63,5 +63,5 @@ def _demands_certificate(endpoint: str) -> bool:
             with context.wrap_socket(plain, server_hostname=host) as secure:
                 secure.recv(1)  # in TLS 1.3, the alert follows the client's handshake
         except ssl.SSLError as error:
-            return str(error.reason).endswith(_CERTIFICATE_ALERTS)
-    return False
+            return str(error.reason)
+    return ""

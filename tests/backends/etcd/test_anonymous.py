@@ -115,6 +115,18 @@ def test_tls_counts_only_with_a_required_certificate(tmp_path, requires_certific
     assert ask(server) is AnonymousWrite.UNANSWERED
 
 
+def test_open_etcd_that_shares_no_cipher_with_python_is_open(tmp_path, monkeypatch):
+    def fail_handshake(*_, **__):
+        error = ssl.SSLError()
+        error.reason = "SSLV3_ALERT_HANDSHAKE_FAILURE"
+        raise error
+
+    server = make_etcd_with_tls(tmp_path / "etcd", requires_certificate=False)
+    with server, monkeypatch.context() as patch:
+        patch.setattr(ssl.SSLContext, "wrap_socket", fail_handshake)
+        assert ask(server) is AnonymousWrite.ACCEPTED
+
+
 def test_failed_tls_handshake_is_no_refusal(etcd):
     etcd.urls = [etcd.urls[0].replace("http", "https")]
     assert ask(etcd) is AnonymousWrite.UNANSWERED
