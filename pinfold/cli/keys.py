@@ -186,12 +186,14 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
     who = who.strip()
     if who == DIRECTORY:
         raise KeyFileError("a directory's key is retired by its public key, and not by its role")
+    postponed_cells = None
     if kept := _list_cells_without_key(cli, who):
         # The record comes first, so that a repeated command still finds the key.
         revoked = revoke_keys(cli, who, {who: DIRECTORY})
-        if not is_directory_key_in_use(cli, who):  # or no new client could reach that directory
-            cells_file = Path(cli.config.settings.site.folder, CELLS_NAME)
-            write_atomically(cells_file, format_cells(kept))
+        if is_directory_key_in_use(cli, who):
+            postponed_cells = kept  # or no new client could reach that directory
+        else:
+            _write_cells(cli, kept)
     else:
         revoked = revoke_keys(cli, who)
     if not revoked and (unlisted := find_keys_at_directories(cli, who)):
@@ -201,6 +203,12 @@ def run_keys_remove_command(cli: CliContext, who: str) -> None:
         raise RefusalError(Refusal(reason, f"{who} is not on the allowlist"))
     _print_roles(cli, revoked)
     confirm_revocation(cli, who, revoked)
+    if postponed_cells:  # that directory has restarted meanwhile
+        _write_cells(cli, postponed_cells)
+
+
+def _write_cells(cli: CliContext, cells: Cells) -> None:
+    write_atomically(Path(cli.config.settings.site.folder, CELLS_NAME), format_cells(cells))
 
 
 @keys_command_group.command("list")

@@ -96,6 +96,15 @@ def test_directory_that_runs_with_the_key_fails_the_command(site):
         site.start("directory", WITH_OLD_KEY)
 
 
+def test_success_removes_the_key_from_cells_after_a_restart_meanwhile(site, monkeypatch):
+    site.start("directory")
+    monkeypatch.setattr("pinfold.cli.keys.is_directory_key_in_use", lambda *_: True)
+
+    site.remove(site.old)
+
+    assert site.old.public not in Path("site/cells").read_text()
+
+
 def test_node_that_lacks_the_new_key_fails_the_command(site, monkeypatch):
     directory = site.start("directory", WITH_OLD_KEY)
     site.start_node("--endpoints=@../old-cells")
