@@ -127,29 +127,30 @@ class MachineSource:
             case ast.Call(ast.Name(function), args, keywords) if function in _CONVERSIONS:
                 named = [(each.arg or "", each.value) for each in keywords]
                 return [*((argument, each) for each in args), *named]
-            case ast.Name(name) if not argument and name in self._list_keyword_parameters():
-                return self._list_extra_keywords(name)
+            case ast.Name(name) if not argument and (owner := self._find_kwargs_owner(expression)):
+                return self._list_extra_keywords(owner, name)
             case ast.Name(name):
                 return [(argument, each) for each in self._list_main_values(name)] or None
         return None
 
-    def _list_keyword_parameters(self) -> dict[str, list[ast.FunctionDef]]:
-        """Return the functions that have a `**` parameter, by its name."""
-        functions: dict[str, list[ast.FunctionDef]] = {}
+    def _find_kwargs_owner(self, variable: ast.Name) -> ast.FunctionDef | None:
+        """Return the function around a variable, if that is its `**` parameter."""
         for function in self._functions.values():
-            if function.args.kwarg:
-                functions.setdefault(function.args.kwarg.arg, []).append(function)
-        return functions
+            parameter = function.args.kwarg
+            if parameter and parameter.arg == variable.id and variable in ast.walk(function):
+                return function
+        return None
 
-    def _list_extra_keywords(self, parameter: str) -> list[tuple[str, ast.expr]]:
-        """Return what the program passes to, or puts into, a `**` parameter."""
+    def _list_extra_keywords(
+        self, function: ast.FunctionDef, parameter: str
+    ) -> list[tuple[str, ast.expr]]:
+        """Return what the program passes to, or puts into, a function's `**` parameter."""
         extra = [("", each) for each in self._list_main_values(parameter)]
-        for function in self._list_keyword_parameters()[parameter]:
-            named = {each.arg for each in (*function.args.args, *function.args.kwonlyargs)}
-            for node in self._program:
-                if isinstance(node, ast.Call) and ast.unparse(node.func) == function.name:
-                    keywords = [each for each in node.keywords if each.arg not in named]
-                    extra += [(each.arg or "", each.value) for each in keywords]
+        named = {each.arg for each in (*function.args.args, *function.args.kwonlyargs)}
+        for node in self._program:
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == function.name:
+                keywords = [each for each in node.keywords if each.arg not in named]
+                extra += [(each.arg or "", each.value) for each in keywords]
         return extra
 
     def _list_main_values(self, name: str) -> list[ast.expr]:

@@ -83,6 +83,11 @@ def test_misplaced_or_misspelled_variable_is_refused(check, text):
         (f"def main(): {CHECK}, goal=is_two)\nmain()", "goal=is_two"),
         (f"def run(**kw): {CHECK}, **kw)\n" + guard("run(goal=is_two)"), "goal=is_two"),
         ("def more(): return {'goal': is_two}\n" + guard(f"{CHECK}, **more())"), "**more()"),
+        (
+            "check_options = {}\nmore = {'goal': is_two}\ndef other(**more): pass\n"
+            + guard(f"{CHECK}, **more)"),
+            "**more",
+        ),
         (f"def main(f): {CHECK}, goal=f)\n" + guard("main(is_two)"), "goal=is_two"),
         (
             "from pinfold import check_machine as run\n" + guard("run(0, successors, goal=is_two)"),
