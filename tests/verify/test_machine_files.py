@@ -88,6 +88,12 @@ def test_misplaced_or_misspelled_variable_is_refused(check, text):
             + guard(f"{CHECK}, **more)"),
             "**more",
         ),
+        (f"def run(**kw): {CHECK}, **kw)\n" + guard("run(**{'goal': is_two})"), "goal=is_two"),
+        (
+            f"check_options = {{}}\nmore = {{'goal': is_two}}\ndef run(**kw): {CHECK}, **more)\n"
+            + guard("run()"),
+            "**more",
+        ),
         (f"def main(f): {CHECK}, goal=f)\n" + guard("main(is_two)"), "goal=is_two"),
         (
             "from pinfold import check_machine as run\n" + guard("run(0, successors, goal=is_two)"),
