@@ -251,6 +251,8 @@ def open_zmtp(stack, server, user, routing_id):
         else:
             port = int(server.address.rpartition(":")[2])
             sock = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+        # The greeting follows the accept event, which a change of user could destroy.
+        sock.recv(1, socket.MSG_PEEK)
     ready = b"\x05READY"
     for name, value in ((b"Socket-Type", b"DEALER"), (b"Identity", routing_id)):
         ready += bytes([len(name)]) + name + struct.pack("!I", len(value)) + value
@@ -341,6 +343,7 @@ def test_message_is_dropped_if_a_trusted_peer_has_its_descriptor_now(stack, user
     descriptor = send_and_leave(open_zmtp(stack, server, user, b"first"), "client/stranger")
     if is_incoming:
         successor.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
+        successor.recv(1)  # the greeting, as in `open_zmtp`
     else:
         stack.callback(os.close, os.dup2(outgoing.fileno(), descriptor))
         outgoing.close()
@@ -388,7 +391,9 @@ def test_server_sends_nothing_to_another_users_server(stack):
     with act_as(OTHER_USER):
         impostor = stack.enter_context(ServerWire())
         node.send(impostor.address, make_query(node.address))
-        wait_until(lambda: impostor._router.monitor.poll(5), "it accepts", pause_s=0)
+        # A change of user could destroy the handshake's event, and the node would dial again.
+        ((_, dealer),) = node._links.values()
+        wait_until(dealer.has_state_changes, "the handshake ends")
     received = []
 
     def is_refused():
