@@ -75,6 +75,33 @@ def test_duplicate_client_identity_is_refused(
     ]
 
 
+@pytest.mark.parametrize("lost_frame", [0, 1], ids=["event", "endpoint"])
+@pytest.mark.parametrize("event", [zmq.EVENT_ACCEPTED, zmq.EVENT_HANDSHAKE_SUCCEEDED])
+def test_connection_event_may_lose_a_frame(server, wires, monkeypatch, event, lost_frame):
+    """That happens if a signal interrupts ZeroMQ's thread while it reports the event."""
+    receive = zmq.Socket.recv_multipart
+    damaged = []
+
+    def receive_damaged(sock, *args, **kwargs):
+        frames = receive(sock, *args, **kwargs)
+        if not damaged and frames[0][:2] == event.to_bytes(2, sys.byteorder):
+            damaged.append(frames.pop(lost_frame))
+        return frames
+
+    monkeypatch.setattr(zmq.Socket, "recv_multipart", receive_damaged)
+    patient = attrs.evolve(LONG_TIMEOUTS, connect_ms=60_000)
+    client = wires(ClientWire, "client/a", limits=patient)
+
+    def is_received():
+        client.send(server.address, make_node_stat_request(1))
+        client.poll(5)
+        return server.poll(5)
+
+    with assert_is_prompt():
+        assert wait_until(is_received, pause_s=0)[0] == ("client/a", make_node_stat_request(1))
+    assert damaged
+
+
 def test_closed_client_frees_its_identity(server: ServerWire, wires: Callable[..., Any]) -> None:
     first = wires(ClientWire, "client/a")
     first.send(server.address, make_node_stat_request(1))

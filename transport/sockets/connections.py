@@ -26,12 +26,12 @@ import errno
 import fcntl
 import os
 import socket
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import zmq
-from zmq.utils.monitor import recv_monitor_message
 
 from pinfold.core.errors import WorldError
 from pinfold.system.callbacks import do_nothing
@@ -53,6 +53,13 @@ from pinfold.transport.sockets.context import (
     enable_curve,
 )
 
+_EVENT_FRAME: Final = struct.Struct("=HI")
+"""A connection event and its value. The endpoint follows in a second, longer frame."""
+_EVENT_LOST: Final = 0
+"""Stands for an event whose frame is missing (libzmq issue 4216).
+
+ZeroMQ does not repeat a send that a signal interrupts, and `setuid` signals all threads.
+"""
 _COPY_BELOW: Final = 64 * 1024
 """Frames below this size are copied, which is cheaper than a zero-copy send."""
 _FRAMES_MAX: Final = 2
@@ -140,10 +147,12 @@ class _ZmqSocket:
         events: list[tuple[int, int]] = []
         while self.monitor is not None:
             try:
-                event = recv_monitor_message(self.monitor, zmq.NOBLOCK)
+                frames = self.monitor.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 break
-            events.append((event["event"], event["value"]))
+            # An event that has lost its endpoint arrives in one message with the next event.
+            found = [_EVENT_FRAME.unpack(each) for each in frames if len(each) == _EVENT_FRAME.size]
+            events += found or [(_EVENT_LOST, -1)]
         return events
 
     def _receive_frames(self) -> list[zmq.Frame]:
@@ -317,6 +326,8 @@ class Dealer(_ZmqSocket):
         for event, _ in events:
             self.refusal_reason = self._REFUSAL_REASONS.get(event, self.refusal_reason)
             self.host = ""  # the host name may now resolve to another address
+        if events and events[-1][0] == _EVENT_LOST:
+            self.reconnect()  # or a connection that is up could count as lost for ever
         return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events]
 
 
