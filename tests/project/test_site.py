@@ -35,6 +35,8 @@ EARLIER_RELEASE = re.compile(
 )
 RELEASE_HISTORY = ROOT / "CHANGELOG.md", ROOT / "specs" / "compatibility.md"
 UPGRADE_STEPS = re.compile(r"(?ms)^## Rolling upgrade$.*")
+GPU_PARAGRAPH = re.compile(r"(?m)^(?:.+\n)*?.*(?:H200|run on a GPU).*\n(?:.+\n)*")
+"""It must name the release that has run on a GPU, which can be an earlier one."""
 
 
 def test_only_the_upgrade_pages_name_an_earlier_release() -> None:
@@ -43,7 +45,9 @@ def test_only_the_upgrade_pages_name_an_earlier_release() -> None:
         f"{page.name}: {match[0]}"
         for page in PAGES
         if page not in RELEASE_HISTORY
-        for match in EARLIER_RELEASE.finditer(UPGRADE_STEPS.sub("", page.read_text("utf-8")))
+        for match in EARLIER_RELEASE.finditer(
+            GPU_PARAGRAPH.sub("", UPGRADE_STEPS.sub("", page.read_text("utf-8")))
+        )
         if int(match[1]) < this_release
     ]
     assert mentions == []
