@@ -6,6 +6,7 @@ import select
 import socket
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
+from http import HTTPStatus
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from threading import Thread
@@ -16,9 +17,6 @@ import pytest
 from tests.support.waiting import wait_until
 
 BUCKET = "cache"
-ACCESS_DENIED = (
-    b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\n\r\n<Error><Code>AccessDenied</Code></Error>"
-)
 fetch = build_opener(ProxyHandler({})).open
 
 
@@ -66,11 +64,26 @@ def list_uploads(s3, bucket, prefix):
     return sorted(each["Key"] for each in uploads if each["Key"].startswith(prefix))
 
 
-@contextmanager
+def format_s3_error(status, code):
+    """Return an HTTP response with one of S3's error codes."""
+    head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nConnection: close"
+    return f"{head}\r\n\r\n<Error><Code>{code}</Code></Error>".encode()
+
+
 def observe_downloads(on_bytes, *, denied=None):
     """Send new clients through a proxy, which reports the size of each piece of a response.
 
     It answers a request that starts with the bytes `denied` itself, as a policy would.
+    """
+    refusal = format_s3_error(403, "AccessDenied")
+    return run_proxy(lambda data: refusal if denied and data.startswith(denied) else None, on_bytes)
+
+
+@contextmanager
+def run_proxy(intercept, on_bytes=bool):
+    """Send new clients through a proxy, which calls `intercept` with each piece of a request.
+
+    A result of None forwards the piece. Any other is the response, and ends the connection.
     """
     port = int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2])
     keys = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
@@ -81,11 +94,14 @@ def observe_downloads(on_bytes, *, denied=None):
                 source = select.select([client, server], [], [])[0][0]
                 if not (data := source.recv(1 << 16)):
                     return
-                if denied and data.startswith(denied):
-                    client.sendall(ACCESS_DENIED)
-                    return
                 if source is server:
                     on_bytes(len(data))
+                elif (response := intercept(data)) is not None:
+                    client.sendall(response)
+                    client.shutdown(socket.SHUT_WR)
+                    while client.recv(1 << 16):  # unread data would reset the connection
+                        pass
+                    return
                 (client if source is server else server).sendall(data)
 
     with ThreadingTCPServer(("127.0.0.1", 0), forward) as proxy:
