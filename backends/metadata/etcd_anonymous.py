@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
 from contextlib import closing, suppress
@@ -18,6 +19,8 @@ _CERTIFICATE_ALERTS: Final = ("ALERT_CERTIFICATE_REQUIRED", "ALERT_BAD_CERTIFICA
 """The endings of OpenSSL's names for the alerts with which servers demand a certificate."""
 _GENERIC_ALERT: Final = "ALERT_HANDSHAKE_FAILURE"
 """TLS 1.2 can demand one with this alert too, but it has other causes, such as no common cipher."""
+_PROXY_REFUSAL: Final = re.compile(r"http2 header with status: 40[01]\b")
+"""How gRPC reports that a proxy has refused. nginx demands a certificate only so, with 400."""
 
 
 class AnonymousWrite(Enum):
@@ -40,8 +43,8 @@ def try_anonymous_write(anonymous: EtcdClient, tls_endpoint: str) -> AnonymousWr
             anonymous.delete_once(PROBE_KEY, TIMEOUT_S)
         except StoreDenied:
             return AnonymousWrite.REFUSED
-        except StoreError:
-            is_refused = alert.endswith(_GENERIC_ALERT)
+        except StoreError as error:
+            is_refused = alert.endswith(_GENERIC_ALERT) or _PROXY_REFUSAL.search(str(error))
             return AnonymousWrite.REFUSED if is_refused else AnonymousWrite.UNANSWERED
     return AnonymousWrite.ACCEPTED
 

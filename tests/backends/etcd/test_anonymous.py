@@ -5,14 +5,16 @@ import socket
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from threading import Event
+from threading import Event, Thread
+from types import SimpleNamespace
 
 import pytest
 
 import pinfold
 from pinfold.backends.base import StoreError, StoreFull
+from pinfold.backends.metadata import etcd_anonymous
 from pinfold.backends.metadata.etcd_anonymous import AnonymousWrite
 from pinfold.backends.metadata.etcd_client import EtcdClient
 from pinfold.processes.probe import find_free_port
@@ -130,6 +132,31 @@ def test_open_etcd_that_shares_no_cipher_with_python_is_open(tmp_path, monkeypat
 def test_failed_tls_handshake_is_no_refusal(etcd):
     etcd.urls = [etcd.urls[0].replace("http", "https")]
     assert ask(etcd) is AnonymousWrite.UNANSWERED
+
+
+def answer_with_http_status(listener, status):
+    """Respond to one HTTP/2 request as a proxy does that passes nothing on."""
+    headers, settings = 1, 4  # types of frames
+    connection, _ = listener.accept()
+    with connection, connection.makefile("rb") as requests:
+        connection.sendall(bytes([0, 0, 0, settings, 0, 0, 0, 0, 0]))
+        requests.read(24)  # the client's preface
+        with suppress(ConnectionError):
+            while frame := requests.read(9):
+                requests.read(int.from_bytes(frame[:3]))
+                if frame[3] == headers:
+                    field = b"\x08\x03%d" % status  # `:status` in HPACK
+                    connection.sendall(bytes([0, 0, len(field), headers, 5]) + frame[5:] + field)
+
+
+@pytest.mark.parametrize("status", [400, 401, 403, 404, 502])
+def test_proxy_may_refuse_with_an_http_status(stack, monkeypatch, status):
+    """nginx completes a handshake without the certificate that it requires, and then sends 400."""
+    monkeypatch.setattr(etcd_anonymous, "TIMEOUT_S", 60)
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    Thread(target=answer_with_http_status, args=[listener, status], daemon=True).start()
+    proxy = SimpleNamespace(urls=[f"http://127.0.0.1:{listener.getsockname()[1]}"], options={})
+    assert ask(proxy) is (AnonymousWrite.REFUSED if status < 404 else AnonymousWrite.UNANSWERED)
 
 
 @pytest.mark.parametrize("has_login", [False, True])
