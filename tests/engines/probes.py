@@ -172,7 +172,7 @@ def scale_by_hook(engine, factor):
     engine.hook = mlp.register_forward_hook(lambda _layer, _inputs, output: output * factor)
 
 
-def scale_adapter(engine, place, factor):
+def scale_adapter(engine, place, factor, is_call=True):
     import torch
 
     def write(worker):
@@ -187,7 +187,10 @@ def scale_adapter(engine, place, factor):
                 matrix.data.mul_(factor)
 
     with torch.inference_mode():
-        engine.llm.collective_rpc(write)
+        if is_call:
+            engine.llm.collective_rpc(write)
+        else:
+            write(_get_worker(engine))
 
 
 def scale_offloaded_weight(engine, factor):

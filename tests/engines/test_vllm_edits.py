@@ -57,17 +57,17 @@ def test_edit_without_a_call_ends_sharing_until_it_is_undone(engines, edit):
     assert count_shared_tokens(one, other) == (ALL, ALL)
 
 
-@pytest.mark.parametrize("place", ["slot", "host"])
-def test_adapter_is_shared_until_a_call_writes_to_it(engines, tmp_path, place):
+@pytest.mark.parametrize(("place", "is_call"), [("slot", True), ("host", True), ("slot", False)])
+def test_adapter_is_shared_until_a_program_writes_to_it(engines, tmp_path, place, is_call):
     one, other = engines
     lora = make_lora(tmp_path / "adapter", 1)
     one.ask([3], lora=lora, tokens=1)
-    one.run(scale_adapter, place, 1)
+    one.run(scale_adapter, place, 1, is_call)
     assert count_shared_tokens(one, other, lora=lora) == (ALL, ALL)
-    one.run(scale_adapter, place, -2)
+    one.run(scale_adapter, place, -2, is_call)
     assert one.reset("connector")
     assert count_shared_tokens(one, other, lora=lora) == (0, 0)
-    assert "a call has written to its tensors" in one.read_log()
+    assert "a program has written to its tensors" in one.read_log()
     for engine in engines:
         engine.run(remove_adapter)
         assert engine.reset("plain")

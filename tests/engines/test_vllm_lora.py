@@ -107,6 +107,9 @@ def test_inactive_adapter_does_not_follow_its_overwritten_file(cluster, model, l
         llm.ask(other)
         overwrite_in_place(lora[1], 2)
         assert llm.ask(prompt, salt="b")["tokens"] == expected["tokens"]
+        assert llm.reset("plain")
+        assert llm.check(other) == ALL, "a return to the slot must not look like a write"
+        assert "has written" not in llm.read_log()
 
 
 def test_queued_requests_store_nothing_under_a_replaced_adapter(engines, lora, tmp_path):

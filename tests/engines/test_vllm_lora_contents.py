@@ -3,6 +3,7 @@
 import os
 import shutil
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,15 @@ pytestmark = require_engine("vllm")
 def core(monkeypatch):
     from tests.engines.stand_in_core import Core
 
+    return Core(monkeypatch, has_lora=True)
+
+
+@pytest.fixture
+def program_core(monkeypatch):
+    """An engine whose workers are in the process of a program."""
+    from tests.engines.stand_in_core import Core
+
+    monkeypatch.setattr("pinfold.engines.vllm.inspection._is_in_program", lambda _: True)
     return Core(monkeypatch, has_lora=True)
 
 
@@ -76,6 +86,46 @@ def test_added_adapter_is_reported_once_before_the_next_lookup(core, make_adapte
     core.model_executor.calls.clear()
     core.scheduler.schedule()
     assert core.model_executor.calls == []
+
+
+def train(core, lora):
+    core.workers[1].adapters[lora.lora_int_id].loras["layer"].lora_a.add_(1)
+
+
+@pytest.mark.parametrize("load", ["step", "add_lora"])
+def test_direct_write_ends_the_sharing_of_that_adapter_alone(program_core, make_adapter, load):
+    trained, other = make_adapter(1), make_adapter(2)
+    names = serve(program_core, other)
+    if load == "step":
+        serve(program_core, trained)
+    else:
+        program_core.call("add_lora", trained)
+    train(program_core, trained)
+    assert serve(program_core, other) == names != (None, None)
+    assert serve(program_core, trained) == (None, None)
+
+
+def test_resume_shows_a_direct_write_to_a_waiting_request(program_core, make_adapter):
+    lora = make_adapter()
+    serve(program_core, lora)
+    fingerprint = program_core.add(lora)
+    assert fingerprint() is not None
+    train(program_core, lora)
+    program_core.resume_scheduler()
+    program_core.scheduler.schedule()
+    assert fingerprint() is None
+
+
+def test_batch_checks_only_its_own_adapter_and_only_once(program_core, make_adapter, monkeypatch):
+    from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
+
+    used, unused = make_adapter(1), make_adapter(2)
+    serve(program_core, used)
+    serve(program_core, unused)
+    checksum = Mock(wraps=compute_tensor_checksums)
+    monkeypatch.setattr("pinfold.engines.vllm.lora_reads.compute_tensor_checksums", checksum)
+    assert None not in [program_core.add(used)() for _ in range(3)]
+    assert checksum.call_count == len(program_core.workers)
 
 
 def test_request_without_an_adapter_shares_a_step_with_one(core, make_adapter):

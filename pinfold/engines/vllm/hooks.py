@@ -111,7 +111,7 @@ class EngineHooks:
         self._call_workers(_check_worker)
         self._inspector = Inspector(self._core, self._call_workers)
         self._fails_on_mixed_batches = miscomputes_mixed_lora_batches(core.vllm_config)
-        self._adapters = LoraAdapters(core.vllm_config, self._call_workers)
+        self._adapters = LoraAdapters(core.vllm_config, self._call_workers, self._inspector)
         self._tracker = WeightTracker(
             catalog.identity, self._compute_checksum(), log, may_name=catalog.knows_model
         )
@@ -133,6 +133,7 @@ class EngineHooks:
         """Return what identifies a request's LoRA adapter, as `Prompt.fingerprint_adapter`."""
         if request.lora_request is None or not self._adapters.is_enabled:
             return lambda: ""
+        self._adapters.check_if_due(request.lora_request)
         return partial(self._adapters.fingerprint, request.lora_request)
 
     def load_adapters(self, step: SchedulerOutput) -> None:
@@ -200,12 +201,15 @@ class EngineHooks:
         elif method not in READ_ONLY_CALLS and method not in RELEASE_CALLS:
             self._unknown_call = name_call(method)
             self._tracker.record_call()
-            with self._adapters.detect_writes(lambda: self._inspector.is_awake):
+            with self._adapters.detect_writes():
                 return call(method, *args, **kwargs)
         # An update can borrow the memory of the KV cache.
         if method in UPDATE_CALLS or method in RELEASE_CALLS:
             call(fences.finish_pending_stores)
-        return call(method, *args, **kwargs)
+        result = call(method, *args, **kwargs)
+        if method == "add_lora":
+            self._adapters.checksum_new_adapters()
+        return result
 
     def _await_reset(self, reason: str) -> None:
         self._comparison = _Comparison.AWAITS_RESET
@@ -241,6 +245,7 @@ class EngineHooks:
 
     def _leave_idleness(self) -> None:
         """A program can have trained the model meanwhile, and a reset now disturbs no request."""
+        self._adapters.record_idleness()
         if self._comparison is not _Comparison.DUE and self._inspector.has_program_made_changes():
             self._unknown_call = self._unknown_call or "of a trainer in this process"
             self._tracker.record_call()
@@ -265,6 +270,7 @@ class EngineHooks:
     def _settle_identity(self, *, read_revision: bool = False) -> None:
         """Draw the consequences of the calls, resets and resumes since the last request."""
         if self._comparison is _Comparison.DUE:
+            self._adapters.check_all()
             self._compare_checksum(read_revision=read_revision)
         elif self._unknown_call:
             self._compare_after_unknown_call()

@@ -27,7 +27,9 @@ class Inspector:
         self._call_workers = call_workers
         self._packages = frozenset[str]().union(*call_workers(_list_own_packages))
         self._first_tables: list[dict[str, str]] = []
-        self._takes_samples = _can_program_write_weights(core)
+        self.is_in_program = _is_in_program(core)
+        """Whether the workers are in the process of a program, which can reach their tensors."""
+        self._takes_samples = self.is_in_program and not _moves_weights(core.vllm_config)
         self._samples: list[bytes] = []
         self.hooked_layer = ""
         """A layer that had a program's own code at the last look, or ""."""
@@ -68,7 +70,7 @@ class Inspector:
 
     def has_program_made_changes(self) -> bool:
         """Return whether a program in this process has trained or hooked the model unannounced."""
-        if not (_is_in_program(self._core) and self.is_awake):
+        if not (self.is_in_program and self.is_awake):
             return False
         before = self._samples, self.hooked_layer
         self._samples = self._take_samples()
@@ -85,12 +87,9 @@ def _is_in_program(core: Any) -> bool:
     return kind.__name__ == "EngineCore" and hasattr(core.model_executor, "driver_worker")
 
 
-def _can_program_write_weights(core: Any) -> bool:
-    """Also False if vLLM itself moves the weights between steps, which would look like training."""
-    if not _is_in_program(core):
-        return False
-    config = core.vllm_config
-    return not (
+def _moves_weights(config: Any) -> bool:
+    """Return whether vLLM itself moves the weights between steps, which looks like training."""
+    return bool(
         config.parallel_config.enable_eplb or config.offload_config.prefetch.offload_group_size
     )
 

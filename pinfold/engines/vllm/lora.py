@@ -11,7 +11,7 @@ path that have had two contents bypass pinfold until vLLM's cache is reset.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from importlib import import_module
@@ -19,10 +19,10 @@ from typing import Any, Final
 
 from pinfold.engines.identity import hash_json_value
 from pinfold.engines.versions import read_identity_fields
+from pinfold.engines.vllm.inspection import Inspector
 from pinfold.engines.vllm.lora_reads import (
     Content,
-    checksum_adapters,
-    disown_adapters,
+    disown_written_adapters,
     identify_files,
     load_and_report,
     watch_reads,
@@ -43,9 +43,16 @@ MIXED: Final = Content.unknown(
 class LoraAdapters:
     """Identifies the adapters of one engine. `call_workers` runs a function in each worker."""
 
-    def __init__(self, config: Any, call_workers: Callable[..., list[Any]]) -> None:
+    def __init__(
+        self, config: Any, call_workers: Callable[..., list[Any]], inspector: Inspector
+    ) -> None:
         self._call_workers = call_workers
+        self._inspector = inspector
         self.is_enabled = config.lora_config is not None
+        self._is_exposed = self.is_enabled and inspector.is_in_program
+        """A program in this process can write to the adapters without a call."""
+        self._unchecked: set[int] = set()
+        """The adapters to which it may have written while the engine was idle."""
         self._settings = read_identity_fields(
             ENGINE,
             config.lora_config,
@@ -82,24 +89,41 @@ class LoraAdapters:
         self._is_outdated = self.is_enabled
 
     @contextmanager
-    def detect_writes(self, is_awake: Callable[[], bool]) -> Iterator[None]:
+    def detect_writes(self) -> Iterator[None]:
         """Enclose a call that may write to adapters, which their files then no longer name."""
-        if not self.is_enabled:
-            yield
-            return
-        before = self._call_workers(checksum_adapters, is_awake())
+        self._disown_written(None)
         try:
             yield
         finally:
-            after = self._call_workers(checksum_adapters, is_awake())
-            written = {
-                number
-                for earlier, later in zip(before, after, strict=True)
-                for number in earlier.keys() & later.keys()
-                if later[number].is_written_since(earlier[number])
-            }
-            if written:
-                self._call_workers(disown_adapters, written)
+            self._disown_written(None)
+
+    def record_idleness(self) -> None:
+        """Check each adapter at its next request, because a call of `generate` uses only a few."""
+        if self._is_exposed:
+            self._unchecked = set(self._loaded)
+
+    def check_if_due(self, lora: Any) -> None:
+        if lora.lora_int_id in self._unchecked:
+            self._unchecked.remove(lora.lora_int_id)
+            self._look_for_direct_writes({lora.lora_int_id})
+
+    def check_all(self) -> None:
+        if self._is_exposed:
+            self._unchecked.clear()
+            self._look_for_direct_writes(None)
+
+    def checksum_new_adapters(self) -> None:
+        """Call after a load, so that the program cannot write before the first checksum."""
+        if self._is_exposed:
+            self._disown_written(())
+
+    def _look_for_direct_writes(self, numbers: Container[int] | None) -> None:
+        self._disown_written(numbers)
+        self._load([])
+
+    def _disown_written(self, numbers: Container[int] | None) -> None:
+        if self.is_enabled:
+            self._call_workers(disown_written_adapters, numbers, self._inspector.is_awake)
 
     def refresh(self) -> None:
         """Call before a request arrives, and before a step is scheduled."""
@@ -133,6 +157,7 @@ class LoraAdapters:
             # These come first, which keeps the others from evicting them.
             held = [_clear_inplace(each) for each in by_id.values() if not self._must_read(each)]
             self._load([*held, *unread])
+            self.checksum_new_adapters()
         for each in step.scheduled_new_reqs:
             # With the flag, a worker would read the files in its step, unseen by the scheduler.
             if each.lora_request is not None and each.lora_request.lora_int_id in self._loaded:

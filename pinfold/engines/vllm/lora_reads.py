@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from copy import copy
 from functools import wraps
 from typing import Any, Final, NamedTuple
@@ -18,6 +18,8 @@ from pinfold.engines.vllm.model import log, require_vllm_attributes
 
 CONTENT: Final = "pinfold_content"
 """The attribute of vLLM's loaded adapter with its `Content`. One from another source has none."""
+CHECKSUMS: Final = "pinfold_checksums"
+"""The attribute with the `Checksums` that it had when it was first looked at."""
 
 
 class Content(NamedTuple):
@@ -38,14 +40,11 @@ class Content(NamedTuple):
 class Checksums(NamedTuple):
     """Checksums of the tensors of a loaded adapter."""
 
-    content: Content
     on_host: list[str]
     in_slot: list[str] | None
     """None if the adapter has no slot on the device, or the weights are asleep."""
 
     def is_written_since(self, earlier: Checksums) -> bool:
-        if self.content != earlier.content:
-            return False  # vLLM has read other files, which name the adapter now
         both_in_slots = self.in_slot is not None and earlier.in_slot is not None
         return self.on_host != earlier.on_host or (
             both_in_slots and self.in_slot != earlier.in_slot
@@ -108,30 +107,41 @@ def _detach_from_files(adapter: Any) -> None:
                 setattr(layer, name, tensor.clone())
 
 
-def checksum_adapters(worker: Any, is_awake: bool) -> dict[int, Checksums]:
-    """Runs in each worker. Return the checksums of the adapters that have a name, by ID."""
+def disown_written_adapters(worker: Any, numbers: Container[int] | None, is_awake: bool) -> None:
+    """Runs in each worker. Compare these adapters, or with None all, with their first checksums.
+
+    Every new adapter gets its first ones. A changed one has no name until vLLM reads it again.
+    """
     manager = worker.model_runner.lora_manager._adapter_manager
-    stacks = [
-        tensor
-        for layer in manager.modules.values()
-        for name, value in vars(layer).items()
-        if name.endswith("_stacked")
-        for tensor in _list_tensors(value)
-        if len(tensor) == len(manager.lora_index_to_id)  # experts also have views of single slots
-    ]
-    slots = {number: slot for slot, number in enumerate(manager.lora_index_to_id) if is_awake}
-    checksums = {}
     for number, adapter in manager.list_adapters().items():
         content = getattr(adapter, CONTENT, None)
         if content is None or content.weights is None:
             continue
-        matrices = [(each.lora_a, each.lora_b) for each in adapter.loras.values()]
-        on_host = compute_tensor_checksums(list(_list_tensors(matrices)))
-        in_slot = None
-        if number in slots:
-            in_slot = compute_tensor_checksums([each[slots[number]] for each in stacks])
-        checksums[number] = Checksums(content, on_host, in_slot)
-    return checksums
+        first = getattr(adapter, CHECKSUMS, None)
+        if first is not None and numbers is not None and number not in numbers:
+            continue
+        current = _checksum_adapter(manager, number, adapter, is_awake=is_awake)
+        if first is not None and current.is_written_since(first):
+            setattr(adapter, CONTENT, Content.unknown("a program has written to its tensors"))
+        elif first is None or first.in_slot is None:
+            setattr(adapter, CHECKSUMS, current)
+
+
+def _checksum_adapter(manager: Any, number: int, adapter: Any, *, is_awake: bool) -> Checksums:
+    matrices = [(each.lora_a, each.lora_b) for each in adapter.loras.values()]
+    on_host = compute_tensor_checksums(list(_list_tensors(matrices)))
+    slots = manager.lora_index_to_id
+    if not (is_awake and number in slots):
+        return Checksums(on_host, None)
+    in_slot = [
+        tensor[slots.index(number)]
+        for layer in manager.modules.values()
+        for name, value in vars(layer).items()
+        if name.endswith("_stacked")
+        for tensor in _list_tensors(value)
+        if len(tensor) == len(slots)  # experts also have views of single slots
+    ]
+    return Checksums(on_host, compute_tensor_checksums(in_slot))
 
 
 def _list_tensors(value: Any) -> Iterator[Any]:
@@ -140,13 +150,6 @@ def _list_tensors(value: Any) -> Iterator[Any]:
     elif isinstance(value, list | tuple):
         for each in value:
             yield from _list_tensors(each)
-
-
-def disown_adapters(worker: Any, numbers: Collection[int]) -> None:
-    """Runs in each worker. These adapters have no name until vLLM reads their files again."""
-    adapters = worker.model_runner.lora_manager._adapter_manager.list_adapters()
-    for number in adapters.keys() & numbers:
-        setattr(adapters[number], CONTENT, Content.unknown("a call has written to its tensors"))
 
 
 def load_and_report(worker: Any, loras: Sequence[Any]) -> dict[int, Content]:
