@@ -1,7 +1,7 @@
 """Tests of authentication in the ZeroMQ transport: allowlists, identities and revoked keys."""
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import attrs
@@ -114,7 +114,9 @@ def test_keyless_client_cannot_reach_secured_server(
         )
         stack.callback(monitor.close, 0)
         dealer.connect(strip_public_key(server.address))
-        dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0])
+        # If the handshake has already failed, a blocking send would wait for ever.
+        with suppress(zmq.Again):
+            dealer.send(encode_message(Hello("client/x", "1", RELEASE), "client/x")[0], zmq.NOBLOCK)
         poll_until(server, until=lambda _: monitor.poll(0))
         poll_until(server, until=lambda _: not server._router._unidentified)
     assert server.counters.bytes_received == 0
