@@ -10,7 +10,7 @@ from socket import socket
 
 from pinfold.transport.base import Limits, UnknownKey, WrongSource, is_endpoint
 from pinfold.transport.envelope import KeysAsked, KeysTold
-from pinfold.transport.keys import NO_ALLOWLIST, Allowlist, public_key_of
+from pinfold.transport.keys import NO_ALLOWLIST, REVOKED, Allowlist, public_key_of
 from pinfold.transport.own_user import OwnUserRule
 
 
@@ -47,7 +47,7 @@ class PeerAdmission:
         address. Raise `UnknownKey` or `WrongSource` on failure.
         """
         if key not in self._allowlist.roles:
-            raise UnknownKey(f"key {key} has been revoked")
+            raise UnknownKey(f"key {key} {REVOKED}")
         if public_key_of(source) != key or (
             is_endpoint(source) and not self._allowlist.is_server(source)
         ):

@@ -38,6 +38,8 @@ A node grants this role only to a key that appears in one of its configured dire
 """
 
 NO_ALLOWLIST: Final = "keys cannot be checked until the directory has sent the allowlist"
+REVOKED: Final = "has been revoked"
+"""The end of what a server records about the open connections of a revoked key."""
 
 
 def encode_key(raw: bytes) -> str:

@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote
 
 from pinfold.loops.logs import escape_unprintable
 from pinfold.transport.base import Problem, UnknownKey, WrongStore, WrongVersion, is_endpoint
-from pinfold.transport.keys import NO_ALLOWLIST, strip_public_key
+from pinfold.transport.keys import NO_ALLOWLIST, REVOKED, strip_public_key
 
 REFUSED_PREFIX: Final = "refused_client."
 RECENT_MS: Final = 600_000
@@ -34,6 +34,8 @@ class RefusedClients:
         if problem.kind not in _KINDS or is_endpoint(problem.peer):
             return
         if problem.detail == NO_ALLOWLIST:  # the client's next attempt succeeds
+            return
+        if problem.detail.endswith(REVOKED):  # its next connection is listed, with key and host
             return
         reason = problem.detail.partition(": ")[0]  # the remedy is for the client
         if problem.peer.startswith("connection "):  # each attempt has another name

@@ -17,6 +17,8 @@ def list_at(refused, now_ms):
         Problem("tcp://127.0.0.1:1", "UnknownKey", "a server refuses this one"),
         Problem("client/a", "BadBytes", "garbage"),
         Problem("127.0.0.1", "UnknownKey", NO_ALLOWLIST),
+        Problem("client/a", "UnknownKey", "its key has been revoked"),
+        Problem("connection 1", "UnknownKey", "key K has been revoked"),
     ],
 )
 def test_other_problems_are_not_refused_clients(problem):
