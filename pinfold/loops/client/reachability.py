@@ -24,7 +24,7 @@ from pinfold.core.driver import Wire
 from pinfold.core.ids import CopyId, Peer
 from pinfold.loops.broken_links import CutOffReport, Ping
 from pinfold.loops.leader import LeaderWire
-from pinfold.transport.keys import strip_public_key
+from pinfold.transport.keys import public_key_of, strip_public_key
 
 CHECK_MS: Final = 25
 PROBES_PER_ATTEMPT, PROBES_MISSED = 4, 8
@@ -35,6 +35,10 @@ Counting probes instead of time keeps a stall of this process from looking like 
 FORGET_MS: Final = 600_000
 """How long a silent node is probed. Its address may be gone for good."""
 DIRECTORY_FAILURES: Final = 5
+KEY_REFUSAL_MS: Final = 1_000
+"""How long the log of an outage waits for its cause. A directory closes the connection of a revoked
+key, and gives the reason only to the next one.
+"""
 REPORT_MS: Final = 2_000
 LOG: Final = logging.getLogger("pinfold.links")
 
@@ -44,6 +48,15 @@ class _Silence:
     since_ms: int
     probed_ms: int
     probes: int = 0
+
+
+@define
+class _Outage:
+    """A time in which no directory responds."""
+
+    noticed_ms: int
+    logged_refusal: str | None = None
+    """The `key_refusal` at the time of the last warning, or None before the first."""
 
 
 class LinkDetector:
@@ -56,7 +69,7 @@ class LinkDetector:
         self._reads: dict[tuple[CallId, CopyId], int] = {}
         """Since when each read that has another copy has waited for its present one."""
         self._checked_ms = self._report_ms = 0
-        self._lost_directory = ""
+        self._outage: _Outage | None = None
         self.key_refusal = ""
         """Why every directory refuses this client's access key, or "" if they do not."""
 
@@ -82,7 +95,7 @@ class LinkDetector:
             return None
         self._checked_ms = now
         self._probe_silent_nodes(wire, now)
-        self._log_directory_link(leader)
+        self._log_directory_link(leader, now)
         unreachable = tuple([n for n, each in self._silent.items() if each.probes >= PROBES_MISSED])
         is_changed = unreachable != state.unreachable
         for node in unreachable:
@@ -127,23 +140,30 @@ class LinkDetector:
                     overdue.append(call)
         return tuple(overdue)
 
-    def _log_directory_link(self, leader: LeaderWire | None) -> None:
-        """Log once per outage that the directory has stopped responding."""
-        addresses = self._machine.config.directories
+    def _log_directory_link(self, leader: LeaderWire | None, now: int) -> None:
+        """Log an outage of the directory once, and again if it proves to be a refused key."""
+        config = self._machine.config
+        addresses = config.directories
         state = self._machine.state
         failures = [each.failures if each else 0 for each in map(state.breakers.get, addresses)]
         if not all(failures):
-            self._lost_directory = ""
-        elif (
-            min(failures) >= max(2, DIRECTORY_FAILURES // len(addresses))
-            and not self._lost_directory
-        ):
-            known = [leader.leader] if leader and state.term else addresses
-            self._lost_directory = ", ".join(map(strip_public_key, known))
-            self._warn(
-                "pinfold: this client gets no response from the directory at %s: %s",
-                self._lost_directory,
-                self.key_refusal
-                or (leader and leader.standby)
-                or "check that it runs, and the network",
-            )
+            self._outage = None
+        if min(failures) < max(2, DIRECTORY_FAILURES // len(addresses)):
+            return
+        outage = self._outage = self._outage or _Outage(now)
+        if self.key_refusal:
+            is_due = not outage.logged_refusal
+        else:
+            wait_ms = KEY_REFUSAL_MS if public_key_of(config.client) else 0
+            is_due = outage.logged_refusal is None and now >= outage.noticed_ms + wait_ms
+        if not is_due:
+            return
+        outage.logged_refusal = self.key_refusal
+        known = [leader.leader] if leader and state.term else addresses
+        self._warn(
+            "pinfold: this client gets no response from the directory at %s: %s",
+            ", ".join(map(strip_public_key, known)),
+            self.key_refusal
+            or (leader and leader.standby)
+            or "check that it runs, and the network",
+        )
