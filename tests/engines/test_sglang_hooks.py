@@ -147,3 +147,52 @@ def test_only_a_hash_that_is_not_the_contents_changes():
     assert receive(red, 1) == receive(red.clone(), 1)
     assert len({receive(red, 1), receive([blue], 1), receive(red, 2), 1, 2}) == 5
     assert receive(object(), 1) == 1, "the feature is in a GPU's pool"
+
+
+@pytest.fixture
+def server_context(model, monkeypatch):
+    """The arguments of a server with one rank."""
+    from sglang.srt import runtime_context
+    from sglang.srt.server_args import ServerArgs
+
+    args = ServerArgs(model_path=str(model), device="cpu")
+    args.resolve_once()
+    runtime_context.publish(args, role="scheduler")
+    parallel = SimpleNamespace(attn_tp_group=SimpleNamespace(world_size=1), tp_size=1, pp_size=1)
+    monkeypatch.setattr(runtime_context, "get_parallel", lambda: parallel)
+    yield runtime_context.get_context()
+    runtime_context.reset_context()
+
+
+def make_scheduler(draft=None):
+    """Return a stand-in that has its draft worker under the name that this SGLang gives it."""
+    import torch
+    from sglang.srt.managers.scheduler import Scheduler
+
+    def make_worker(model):
+        return SimpleNamespace(weight_update_runners=lambda: [("", SimpleNamespace(model=model))])
+
+    scheduler = SimpleNamespace(
+        tp_worker=make_worker(torch.nn.Linear(2, 2)),
+        init_weight_updater=None,
+        spec_algorithm=SimpleNamespace(is_none=lambda: True),
+    )
+    initialize = getattr(Scheduler, "maybe_init_spec_worker", None)
+    (initialize or Scheduler.maybe_init_draft_worker)(scheduler)
+    [name] = {"draft_worker", "spec_worker"} & vars(scheduler).keys()
+    setattr(scheduler, name, draft and make_worker(draft))
+    return scheduler
+
+
+@pytest.mark.usefixtures("server_context")
+def test_checksum_covers_the_draft_model():
+    import torch
+
+    from pinfold.engines.sglang.weights import ServerWeights
+
+    draft = torch.nn.Linear(2, 2)
+    weights = ServerWeights(make_scheduler(draft))
+    assert not weights.first_checksum.gap
+    assert weights.compute_checksum() == weights.first_checksum
+    draft.weight.data += 1
+    assert weights.compute_checksum().value != weights.first_checksum.value

@@ -60,7 +60,8 @@ class ServerWeights:
         return Checksum(value, gap=next(filter(None, gaps), ""))
 
     def _checksum_rank(self) -> Checksum | None:
-        workers = self._scheduler.tp_worker, self._scheduler.draft_worker
+        draft_worker = getattr(self._scheduler, _find_draft_attribute(self._scheduler))
+        workers = self._scheduler.tp_worker, draft_worker
         try:
             models = [
                 runner.model
@@ -85,10 +86,16 @@ class ServerWeights:
         return self.unknown_call and f"the call {self.unknown_call} may change more than them"
 
 
+def _find_draft_attribute(scheduler: Any) -> str:
+    """Return the name of the draft model's worker, which SGLang 1.0.2 has changed."""
+    return "draft_worker" if hasattr(scheduler, "draft_worker") else "spec_worker"
+
+
 def _find_reason_not_to_read(scheduler: Any) -> str:
     if scheduler is None:
         return NO_CHECKSUM.gap
-    require_attributes("SGLang", scheduler, "tp_worker", "draft_worker", "init_weight_updater")
+    require_attributes("SGLang", scheduler, "tp_worker", "init_weight_updater")
+    require_attributes("SGLang", scheduler, _find_draft_attribute(scheduler))
     updater = weight_updater.SchedulerWeightUpdaterManager
     require_attributes("SGLang", updater, "offload_tags", "_session")
     moe = runtime_context.get_exec().moe
