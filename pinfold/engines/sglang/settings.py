@@ -14,7 +14,9 @@ from sglang.srt import runtime_context
 from sglang.srt.configs.hybrid_arch import mambaish_config
 from sglang.srt.configs.model_config import is_deepseek_dsa, is_minimax_sparse
 from sglang.srt.environ import EnvField, Envs
+from sglang.srt.model_loader.utils import ModelImpl, get_resolved_model_impl
 from sglang.srt.server_args import ServerArgs
+from sglang.version import __version__
 
 from pinfold.engines.identity.classification import Classification
 from pinfold.engines.versions import require_attributes
@@ -48,6 +50,8 @@ QUICK_REDUCE_VARIABLES: Final = (
     "ROCM_QUICK_REDUCE_MAX_SIZE_BYTES_MB",
 )
 """The first turns on a lossy all-reduce. The others have no effect without it."""
+ALWAYS_RUNS_CHECKPOINT_CODE: Final = __version__.partition("+")[0] in ("0.5.23", "1.0.1")
+"""Whether SGLang's transformers backend ignores `--trust-remote-code`."""
 
 
 def describe_settings(storage_config: Any) -> dict[str, Any]:
@@ -68,11 +72,20 @@ def _find_traits(storage_config: Any) -> set[str]:
         "context_parallel": storage_config.attn_cp_size > 1 or storage_config.dcp_size > 1,
         # N-gram drafts come from a table, and have no KV.
         "draft": runtime_context.get_spec().speculative_algorithm not in (None, "NGRAM"),
+        "optional_code": _has_optional_code(model),
         "quantized": model.quantization,
         "recurrent": mambaish_config(model) is not None,
         "sparse_attention": is_deepseek_dsa(model.hf_config) or is_minimax_sparse(model.hf_config),
     }
     return {name for name, applies in traits.items() if applies}
+
+
+def _has_optional_code(model: Any) -> bool:
+    """Return whether `--trust-remote-code` chooses between two implementations of the model."""
+    own_classes = getattr(model.hf_config, "auto_map", None) or ()
+    if ALWAYS_RUNS_CHECKPOINT_CODE or "AutoModel" not in own_classes:
+        return False
+    return bool(get_resolved_model_impl(model) == ModelImpl.TRANSFORMERS)
 
 
 def _read_changed_arguments(traits: Collection[str]) -> dict[str, Any]:
