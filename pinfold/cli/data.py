@@ -40,7 +40,7 @@ from pinfold.core.ids import (
     Tier,
     group_id,
 )
-from pinfold.settings.units import format_rounded_size
+from pinfold.settings.units import format_count, format_rounded_size
 
 
 def _parse_range(context: click.Context, parameter: click.Parameter, text: str) -> tuple[int, int]:
@@ -348,7 +348,8 @@ def _format_record(group: GroupId, record: answers.Described) -> list[str]:
             f"{key.tokens[0]}:{key.tokens[1]}"
         ),
         (
-            f"size     {record.spec.size_bytes} bytes, {len(record.spec.sizes)} blocks of "
+            f"size     {record.spec.size_bytes} bytes, "
+            f"{format_count(len(record.spec.sizes), 'block')} of "
             f"{key.layout.dtype}, {record.spec.checksum}"
         ),
         (
@@ -358,13 +359,13 @@ def _format_record(group: GroupId, record: answers.Described) -> list[str]:
         f"used     {record.access_count} times",
     ]
     if record.spec.members:
-        run = f"{record.spec.group.hex()}, {len(record.spec.members)} chunks"
+        run = f"{record.spec.group.hex()}, {format_count(len(record.spec.members), 'chunk')}"
         lines.insert(1, f"run      {run}; the lines below describe the whole run")
     for copy in record.copies:
         absent = " absent" if copy.absent else ""
         lines.append(
             f"copy     {copy.copy} {copy.role.name}{absent} at {copy.node} {copy.tier.name} with "
-            f"{copy.pins} pins"
+            f"{format_count(copy.pins, 'pin')}"
         )
     for hold in record.holds:
         on_copy = f" on {hold.copy}" if hold.kind == 0 else ""

@@ -23,7 +23,7 @@ from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import SLOT_BYTES
 from pinfold.loops.logs import escape_unprintable
 from pinfold.metrics.summary import ClusterSummary, format_node_status
-from pinfold.settings.units import format_rounded_size, format_rounded_time
+from pinfold.settings.units import format_count, format_rounded_size, format_rounded_time
 
 HISTORY_SAMPLES: Final = 120
 """The number of samples in the hit rate sparkline."""
@@ -132,7 +132,7 @@ class Top(App[None]):
         moved = f"{sample.moves:.1f} moves/s ({format_rounded_size(sample.moved_bytes)}/s)"
         text = (
             f"{rate}, {sample.reads:.0f} reads/s, {moved}, {sample.evictions:.1f} evictions/s, "
-            f"{sample.holds} holds{bottleneck or ''}"
+            f"{format_count(sample.holds, 'hold')}{bottleneck or ''}"
         )
         self.query_one("#now", Label).update(escape_unprintable(text))
         self._fill_table("tiers", _make_tier_rows(sample))

@@ -71,7 +71,8 @@ def format_releases(releases: Sequence[ServerRelease]) -> list[str]:
     for server in releases:
         names.setdefault(server.release, []).append(f"{server.role} {server.name}")
     if len(names) == 1:
-        return [f"{'release':12} {release} on all {len(releases)} servers" for release in names]
+        servers = f"all {len(releases)} servers" if len(releases) > 1 else "the only server"
+        return [f"{'release':12} {release} on {servers}" for release in names]
     return [
         f"{'release':12} {release} on {abbreviate_names(names[release])}"
         for release in sorted(names)

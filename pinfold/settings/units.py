@@ -182,3 +182,8 @@ def format_size(size: int) -> str:
         if size and size % SIZES[unit] == 0:
             return f"{size // SIZES[unit]}{unit}"
     return f"{size}B"
+
+
+def format_count(count: int, singular: str, plural: str = "") -> str:
+    """Return a number with its noun, as in `1 group`. By default, the plural adds an s."""
+    return f"{count} {singular if count == 1 else plural or f'{singular}s'}"

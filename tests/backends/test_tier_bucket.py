@@ -400,7 +400,7 @@ def test_purge_succeeds_with_a_notice_if_uploads_cannot_be_listed(bucket_url, ca
         move_to_bucket(cache, make_key(0))
         cli = make_cli_runner(capfd, ("--endpoints", cluster.endpoint))
         result = cli("evict", "--tenant=team", "--timeout=15s")
-        assert result.out.startswith(f"team  purged\n1 groups deleted\ncold: {notice}")
+        assert result.out.startswith(f"team  purged\n1 group deleted\ncold: {notice}")
         finding = judge_shared_store("cold", probe_shared_store(StoreSettings(path=bucket_url)))
         assert (finding.verdict, notice in finding.sentence) == (WARN, True)
     assert BucketStore(bucket_url).copies() == ()

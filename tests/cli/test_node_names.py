@@ -43,7 +43,7 @@ def test_commands_accept_either_name(cells, capfd, tmp_path, view, name):
     assert route["copy"] in cli("pin", replicated, "--near", name, "--session=s").out
     assert cli("status", "--node", name).data["node"] == shown
     drain = "drain", name, "--wait", "--timeout=300ms"
-    wait_until(lambda: ": 1 copies are left" in cli(*drain, code=None).err)
+    wait_until(lambda: ": 1 copy is left" in cli(*drain, code=None).err)
     cli("drain", name, "--off")
     cli("unpin", "--all", "--session=s")
 

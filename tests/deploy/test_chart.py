@@ -441,7 +441,7 @@ def test_rendered_pods_run_as_processes(tmp_path):
         keys = {cell: pinfold.Key("chat", "m", "r", pinfold.Layout(), cell, 1) for cell in "ab"}
         with pinfold.connect(endpoints, key=client_key, home="a") as cache:
             cache.put_cache(keys["a"], [b"a" * 9_000], node=f"a/{node.name}")
-            assert "drained, 1 copies" in node.run_hook("preStop")
+            assert "drained, 1 copy " in node.run_hook("preStop")
             assert bytes(cache.get_cache(keys["a"]).data[0]) == b"a" * 9_000
         with pinfold.connect(endpoints, key=client_key, home="b") as cache:
             group = cache.put_cache(keys["b"], [b"b" * 9_000]).group.hex()

@@ -220,7 +220,7 @@ def test_pod_hooks_drain_a_node_and_restore_it_on_restart(tmp_path: Path) -> Non
                 "pinfold", "put", str(tmp_path / "file"), "--node", first.name, "--json"
             )
         )["groups"]
-        assert "drained, 1 copies" in first.run_hook("preStop")
+        assert "drained, 1 copy " in first.run_hook("preStop")
         first_process.terminate()
         assert first_process.wait(60) == 0
         directory.exec_command("pinfold", "get", group["group"], "--output", str(tmp_path / "back"))
@@ -288,7 +288,7 @@ def test_drain_waits_only_while_it_advances(
             patch.setattr("pinfold.cli.drain.monotonic_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.waits.monotonic_ms", lambda: sum(polls))
             patch.setattr("pinfold.cli.drain.STALL_POLL_MS", 300)
-            assert "1 copies are left" in drain("--timeout=9m", "--stall=30s", code=None).err
+            assert "1 copy is left" in drain("--timeout=9m", "--stall=30s", code=None).err
         assert len(polls) == 5
         assert "still draining" in drain("--timeout=2s", code=None).err
         cache.close()

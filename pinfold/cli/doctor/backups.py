@@ -13,6 +13,7 @@ from pinfold.cli.doctor.findings import OK, WARN, Finding, ProbeFailure
 from pinfold.cli.doctor.folders import is_hung
 from pinfold.core.effects import META
 from pinfold.settings import Settings
+from pinfold.settings.units import format_count
 from pinfold.system.clock import wall_time
 
 
@@ -76,6 +77,6 @@ def judge_backups(backups: ProbedBackups | ProbeFailure) -> Finding:
         message = (
             f"{backups.count} in {backups.folder}; the newest is {newest.path}, "
             f"{newest.age_hours:.1f} hours old, at revision {newest.revision}, "
-            f"with {newest.groups} groups"
+            f"with {format_count(newest.groups, 'group')}"
         )
     return Finding("backup", OK, message)

@@ -15,6 +15,7 @@ from pinfold.cli.doctor.findings import FAIL, OK, WARN, Finding, ProbeFailure
 from pinfold.cli.doctor.folders import probe_for_hang
 from pinfold.settings import Settings
 from pinfold.settings.sources import ConfigError
+from pinfold.settings.units import format_count
 
 
 @frozen
@@ -102,6 +103,6 @@ def _judge_local_store(store: ProbedLocalStore) -> Finding:
     if store.is_copy:
         remedy = "run `pinfold restore` before starting the directory"
         return Finding("store", FAIL, f"{store.data} is a copy and may be out of date: {remedy}")
-    records = "in-memory metadata" if store.groups is None else f"{store.groups} groups"
+    records = "in-memory metadata" if store.groups is None else format_count(store.groups, "group")
     message = f"{store.data} has store {store.store_id}, term {store.term}, {records}"
     return Finding("store", OK, message)
