@@ -264,6 +264,20 @@ def test_imported_clock_sleeps_and_spinning_follow_virtual_time():
     assert collect(main, 1) == {3.05}
 
 
+def test_clock_in_a_class_attribute_does_not_become_a_method():
+    """A module that is first imported during a run defines its classes then."""
+
+    async def main():
+        class Timer:
+            read = time.monotonic  # noqa: TID251
+            sleep = time.sleep  # noqa: TID251
+
+        Timer().sleep(2)
+        return Timer().read(), Timer.read.__name__
+
+    assert collect(main, 1) == {(2, "monotonic")}
+
+
 def test_installed_package_keeps_the_clock_that_it_has_imported(monkeypatch):
     """pytest and Hypothesis time the test itself."""
     package = ModuleType("installed")

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import update_wrapper
 from types import ModuleType
 from typing import Any, Final
 
@@ -65,6 +66,17 @@ class _Running(threading.local):
 _RUNNING: Final = _Running()
 
 
+class _StandIn:
+    """Calls `function`. Like the built-in `real`, it does not become a method in a class."""
+
+    def __init__(self, real: Callable[..., Any], function: Callable[..., Any]) -> None:
+        update_wrapper(self, real)
+        self._function = function
+
+    def __call__(self, *args: Any) -> Any:
+        return self._function(*args)
+
+
 def _make_clock_stand_in(name: str) -> Callable[[], float]:
     real = getattr(time, name)
     start_ns = _STARTS_NS[name.removesuffix("_ns")]
@@ -75,7 +87,7 @@ def _make_clock_stand_in(name: str) -> Callable[[], float]:
         now_ns = start_ns + _RUNNING.clock.read_ns()
         return now_ns if name.endswith("_ns") else now_ns / 10**9
 
-    return read
+    return _StandIn(real, read)
 
 
 def _make_sleep_stand_in() -> Callable[[float], None]:
@@ -87,7 +99,7 @@ def _make_sleep_stand_in() -> Callable[[float], None]:
         else:
             real(seconds)
 
-    return sleep
+    return _StandIn(real, sleep)
 
 
 class _StandIns:
