@@ -7,6 +7,7 @@ The command reads only `invariants` and `check_options`, and does not run the co
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterable, Iterator, ValuesView
 from difflib import get_close_matches
 from pathlib import Path
@@ -25,6 +26,8 @@ _SPELLINGS: Final = {
     "weakly_fair": "fair",
     "strong_fairness": "strongly_fair",
 }
+_OTHER_WORDS: Final = re.compile(r"variants?$|initial_?stat(e(?!s)|us)")
+"""The starts of names that resemble an argument, and mean something else."""
 _COLLECTIONS: Final = (list, tuple, set, frozenset, range)
 
 
@@ -111,6 +114,8 @@ class _Module:
 def _find_meant_name(name: str) -> str:
     """Return the argument, or `check_options`, that `name` spells or misspells. Otherwise ""."""
     word = name.lower()
+    if _OTHER_WORDS.match(word):
+        return ""
     swapped = [each for each in _SPELLINGS if sorted(each) == sorted(word)]
     matches = swapped or get_close_matches(word, list(_SPELLINGS), 1, SIMILARITY_MIN)
     return _SPELLINGS[matches[0]] if matches else ""

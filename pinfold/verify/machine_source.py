@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 _NO_PROPERTIES: Final = ("initial", "successors", "max_states")
 _INVARIANTS_POSITION: Final = 2
 _DEFINITIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-_CONVERSIONS: Final = ("list", "tuple", "dict")
+_CONVERSIONS: Final = ("list", "tuple", "dict", "enumerate", "zip")
+_COMPREHENSIONS: Final = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
 
 class CheckCall(NamedTuple):
@@ -32,12 +33,14 @@ class MachineSource:
         }
         program = _walk(each for each in tree.body if not isinstance(each, _DEFINITIONS))
         self._program = _add_called_functions(program, self._functions)
-        self._main = _add_called_functions(guarded, self._functions)
         self._check_names = {"check_machine"} | {
             each.asname
             for each in ast.walk(tree)
             if isinstance(each, ast.alias) and each.name == "check_machine" and each.asname
         }
+        # The variables of these are gone once the module has loaded, like those under `__main__`.
+        local_scopes = [each for each in program if self._has_check_in_own_scope(each)]
+        self._main = _add_called_functions([*guarded, *local_scopes], self._functions)
         checks = _walk(each for each in ast.walk(tree) if self._is_check(each))
         skipped = {*guarded, *checks}
         self._loaded = [each for each in ast.walk(tree) if each not in skipped]
@@ -89,6 +92,13 @@ class MachineSource:
             return False
         return ast.unparse(node.func).rpartition(".")[2] in self._check_names
 
+    def _has_check_in_own_scope(self, node: ast.AST) -> bool:
+        """Return whether a comprehension, or the function that a node calls, has a check."""
+        match node:
+            case ast.Call(ast.Name(name)) if name in self._functions:
+                return any(map(self._is_check, ast.walk(self._functions[name])))
+        return isinstance(node, _COMPREHENSIONS) and any(map(self._is_check, ast.walk(node)))
+
     def _iter_arguments(self, call: ast.Call) -> Iterator[tuple[str, ast.expr]]:
         for expression in call.args[_INVARIANTS_POSITION:]:
             yield from self._split("invariants", expression, ())
@@ -117,7 +127,12 @@ class MachineSource:
         match expression:
             case ast.List(elts) | ast.Tuple(elts) | ast.Set(elts) if argument != "initial_states":
                 return [(argument, each) for each in elts]
-            case ast.Starred(value) | ast.Subscript(value):
+            case (
+                ast.Starred(value)
+                | ast.Subscript(value)
+                | ast.Call(ast.Attribute(value, "copy"), [])
+                | ast.Call(ast.Attribute(value, "get"))
+            ):
                 return [(argument, value)]
             case ast.BinOp(left, _, right):
                 return [(argument, left), (argument, right)]
@@ -168,17 +183,34 @@ class MachineSource:
                 ast.Assign([ast.Name(target)], value)
                 | ast.AnnAssign(ast.Name(target), _, ast.expr() as value)
                 | ast.AugAssign(ast.Name(target), _, value)
-                | ast.For(ast.Name(target), value)
                 | ast.Call(ast.Attribute(ast.Name(target), "append" | "extend" | "update"), [value])
             ):
                 return [(target, value)]
             case ast.Assign([ast.Subscript(ast.Name(target), key)], value):
                 return [(target, ast.Dict([key], [value]))]
-            case ast.Call(ast.Name(function), args, keywords) if function in self._functions:
-                parameters = [each.arg for each in self._functions[function].args.args]
-                named = [(each.arg or "", each.value) for each in keywords]
-                return [*zip(parameters, args, strict=False), *named]
+            case ast.For():
+                return _bind_loop_variables(node)
+            case ast.Call(ast.Name(function)) if function in self._functions:
+                return _bind_parameters(self._functions[function].args, node)
+        if isinstance(node, _COMPREHENSIONS) and self._has_check_in_own_scope(node):
+            return [pair for loop in node.generators for pair in _bind_loop_variables(loop)]
         return []
+
+
+def _bind_loop_variables(loop: ast.For | ast.comprehension) -> list[tuple[str, ast.expr]]:
+    return [(each.id, loop.iter) for each in ast.walk(loop.target) if isinstance(each, ast.Name)]
+
+
+def _bind_parameters(signature: ast.arguments, call: ast.Call) -> list[tuple[str, ast.expr]]:
+    """Return the value that a call gives each parameter, or else its default."""
+    positional = [each.arg for each in (*signature.posonlyargs, *signature.args)]
+    values = dict(zip(reversed(positional), reversed(signature.defaults), strict=False))
+    for parameter, default in zip(signature.kwonlyargs, signature.kw_defaults, strict=True):
+        if default is not None:
+            values[parameter.arg] = default
+    values.update(zip(positional, call.args, strict=False))
+    values.update({each.arg: each.value for each in call.keywords if each.arg})
+    return list(values.items())
 
 
 def _is_guard(statement: ast.If) -> bool:

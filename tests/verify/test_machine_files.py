@@ -95,6 +95,9 @@ def test_misplaced_or_misspelled_variable_is_refused(check, text):
             "**more",
         ),
         (f"def main(f): {CHECK}, goal=f)\n" + guard("main(is_two)"), "goal=is_two"),
+        (f"def main(f): {CHECK}, goal=f)\nmain(is_two)", "goal=is_two"),
+        (f"def main(f=is_two): {CHECK}, goal=f)\n" + guard("main()"), "goal=is_two"),
+        (guard(f"[{CHECK}, [f]) for _, f in enumerate([is_two])]"), "invariants=is_two"),
         (
             "from pinfold import check_machine as run\n" + guard("run(0, successors, goal=is_two)"),
             "goal=is_two",
@@ -144,6 +147,18 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         "check_options = {'goal': is_two}\n" + guard(f"{CHECK}, goal=check_options['goal'])"),
         "check_options = {'sometimes': [lambda s: s > 0], 'deadlocks': True}\n"
         + guard(f"{CHECK}, sometimes=[lambda s: s > 0], deadlocks=True)"),
+        "def variant(state): return 3 - state\nvariants = [successors]",
+        "initial_state = (0, 0)\nINITIAL_STATE_2 = [1]\ninitial_status = ('idle',)",
+        "CONFIG = {'initial_state': [1]}",
+        f"results = [{CHECK}, [each]) for each in invariants]",
+        guard(f"print(all({CHECK}, [each]).passed for each in invariants))"),
+        guard(f"for number, each in enumerate(invariants, 1): {CHECK}, [each])"),
+        f"def run(checks=invariants, *, deadlocks=False): {CHECK}, checks, deadlocks=deadlocks)\n"
+        + guard("run()"),
+        f"def run(checks=[is_two]): {CHECK}, checks)\n" + guard("run(invariants)"),
+        f"def run(checks): {CHECK}, checks)\nresult = run(invariants)",
+        "check_options = {'goal': is_two}\n"
+        + guard(f"{CHECK}, invariants.copy(), goal=check_options.get('goal'))"),
     ],
 )
 def test_ordinary_module_passes(check, text):
