@@ -196,3 +196,19 @@ def test_checksum_covers_the_draft_model():
     assert weights.compute_checksum() == weights.first_checksum
     draft.weight.data += 1
     assert weights.compute_checksum().value != weights.first_checksum.value
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_multimodal"), [("decode", True), ("decode", False), ("prefill", True)]
+)
+def test_checksum_is_partial_without_the_vision_encoder(server_context, mode, is_multimodal):
+    """An update of only that encoder changes the KV that a decode server receives and stores."""
+    from sglang.srt import runtime_context
+    from sglang.version import __version__
+
+    from pinfold.engines.sglang.weights import ServerWeights
+
+    server_context.override("test", disaggregation_mode=mode)
+    runtime_context.process_model_config().is_multimodal = is_multimodal
+    lacks_encoder = mode == "decode" and is_multimodal and __version__ not in ("0.5.23", "1.0.1")
+    assert ("vision" in ServerWeights(make_scheduler()).first_checksum.gap) == lacks_encoder

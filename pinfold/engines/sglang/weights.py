@@ -83,7 +83,17 @@ class ServerWeights:
             return "ranks of other pipeline stages or attention groups have some of the weights"
         if runtime_context.get_exec().moe.kt_weight_path:
             return "KTransformers has some of the experts"
+        if _lacks_vision_encoder():
+            return "only the prefill servers have the vision encoder"
         return self.unknown_call and f"the call {self.unknown_call} may change more than them"
+
+
+def _lacks_vision_encoder() -> bool:
+    """Since SGLang 1.0.2, a decode server does not load it, but can store KV that depends on it."""
+    is_skipped = getattr(runtime_context, "should_skip_vision_tower", None)
+    return bool(
+        is_skipped and is_skipped() and runtime_context.process_model_config().is_multimodal
+    )
 
 
 def _find_draft_attribute(scheduler: Any) -> str:
