@@ -36,6 +36,8 @@ COLD = {
     "fp8": ("0.7",),
 }
 """The releases whose pages may be wrong, and must miss."""
+COLD_VERSIONS = ("0.5.23", "1.0.1")
+"""The versions of SGLang that have keys of those releases. Each version has its own names."""
 
 
 @pytest.fixture
@@ -56,9 +58,10 @@ def name_servers(start, servers, folder):
 def test_names_equal_the_released_ones_unless_those_may_be_wrong(
     recorded, start, servers, tmp_path
 ):
+    cold = COLD if metadata.version("sglang") in COLD_VERSIONS else {}
     for case, name in name_servers(start, servers, tmp_path).items():
         assert "private" not in name
-        recorded.check(case, [name], cold=COLD.get(case, ()))
+        recorded.check(case, [name], cold=cold.get(case, ()))
 
 
 def store_prompt(model, endpoint, folder):
