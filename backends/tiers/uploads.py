@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from pinfold.backends.tier import TierIo, TierRefused
 from pinfold.backends.tiers.filetier import parse_file_name
-from pinfold.backends.tiers.objects import read_ca_bundle
+from pinfold.backends.tiers.objects import find_endpoint, find_variable, read_ca_bundle
 from pinfold.backends.tiers.shared import Misconfigured
 from pinfold.core.ids import CopyId
 
@@ -125,11 +125,11 @@ class BucketUploads:
     @cached_property
     def _client(self) -> Any:
         """Follow obstore's variables. Only a store's steward pays for creating the client."""
-        endpoint = _find_variable("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        endpoint = find_endpoint()
         is_virtual = _is_switched_on("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
         if endpoint and is_virtual:  # for obstore, such an endpoint includes the bucket
             endpoint = endpoint.replace(f"://{self._bucket}.", "://", 1)
-        proxy = _find_variable("AWS_PROXY_URL")
+        proxy = find_variable("AWS_PROXY_URL")
         config = Config(
             connect_timeout=TIMEOUT_S,
             read_timeout=TIMEOUT_S,
@@ -140,7 +140,7 @@ class BucketUploads:
         )
         client = Session(SESSION_VARIABLES).create_client(
             "s3",
-            region_name=_find_variable("AWS_REGION", "AWS_DEFAULT_REGION") or "us-east-1",
+            region_name=find_variable("AWS_REGION", "AWS_DEFAULT_REGION") or "us-east-1",
             endpoint_url=endpoint,
             verify=_choose_authorities(),
             config=config,
@@ -180,11 +180,6 @@ def _create_unnamed_file(content: bytes) -> str:
         file.write(content)
         file.seek(0)
         return f"/dev/fd/{os.dup(file.fileno())}"
-
-
-def _find_variable(*names: str) -> str | None:
-    """Return the value of the first of these environment variables that is set."""
-    return next(filter(None, map(os.environ.get, names)), None)
 
 
 def _is_switched_on(name: str) -> bool:

@@ -477,6 +477,17 @@ def test_quota_is_not_called_a_missing_permission(status, code, message, kind):
         objects.BucketFiles("s3://quota").put_object("name")
 
 
+def test_unreadable_bundle_matters_only_with_tls(monkeypatch, tmp_path):
+    """A container may inherit the variable, without the file, for a service on plain HTTP."""
+    with serve(make_constant_handler(200, "<ListBucketResult/>")), monkeypatch.context() as patch:
+        patch.setenv("AWS_CA_BUNDLE", str(tmp_path / "missing.pem"))
+        with closing(BucketStore("s3://bucket/kv")) as store:
+            assert (store.sweep("cold").leftovers, store.copies()) == ((), ())
+        patch.setenv("AWS_ENDPOINT_URL_S3", "https://127.0.0.1:1")
+        with pytest.raises(shared.Misconfigured, match="cannot read AWS_CA_BUNDLE"):
+            BucketStore("s3://bucket/kv")
+
+
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 @pytest.mark.parametrize(
     ("variable", "value"),
