@@ -69,10 +69,16 @@ part worlds
 files core/ pinfold/verify/ '!pinfold/verify/simulator/' specs/worlds/
 check_worlds() { run_make explore; }
 
-# The fault soak, for one hour.
+# The fault soak, for one hour, on a SeaweedFS bucket that fails at times.
 part soak
 files core/ backends/ transport/ pinfold/ '!pinfold/engines/' '!pinfold/verify/'
-check_soak() { run_make soak SOAK_FLAGS="--minutes 60 --seed 7 --faults all"; }
+files tests/soak.py tests/support/seaweed.py
+check_soak() {
+  add_tools_to_path
+  install_conda_tools
+  run_make setup
+  .venv/bin/python -m tests.soak --minutes 60 --seed 7 --faults all
+}
 
 # Every release runs the parts above, in this order. The others run only by name.
 release_parts=("${parts[@]}")

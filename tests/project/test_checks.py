@@ -132,7 +132,7 @@ def test_release_check_resumes_until_a_file_changes(clone: Path) -> None:
     run = run_script(clone, ".ci/release", failing="fetch_newer| explore$")
     assert run.returncode == 1
     assert list_failed_steps(run.stdout) == {"etcd", "worlds"}
-    assert list_make_targets_called(clone)[-1] == "soak"
+    assert "-m tests.soak" in (clone / "calls").read_text().splitlines()[-1]
 
     assert run_script(clone, ".ci/release").returncode == 0
     assert list_make_targets_called(clone) == ["test", "explore"]

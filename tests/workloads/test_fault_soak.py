@@ -14,6 +14,7 @@ from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.soak import fault_soak, steal_time
 from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
+from tests import soak
 
 
 def make_call_results_for_availability_score(
@@ -154,3 +155,18 @@ def test_soak_repeats_a_slow_fault_only_if_the_host_was_slow(monkeypatch):
     ]
     slowdowns = [line["slowdown"]["get"] for line in report.service]
     assert slowdowns == [3, 4, 5, 2, 2.7, 1.1, 2.8, 1.2, 6, 6.1, 2.9]
+
+
+def test_bucket_fault_meets_only_its_requests_until_it_ends():
+    bucket = soak.FailingBucket()
+    listings = b"GET /cache?list-type=2&prefix=kv HTTP/1.1", b"GET /cache?uploads&prefix=k HTTP/1.1"
+    assert bucket.intercept(listings[0]) is None
+    (scenario,) = bucket.make_scenarios()["failing-listings"]
+    with ChaosCluster(ClusterOptions(nodes=(), stores=())) as cluster:
+        scenario.inject(cluster, "n1", "n2")
+        assert bucket.intercept(b"GET /cache/kv/mark HTTP/1.1") is None
+        assert bucket.missed == {"failing-listings"}
+        assert all(bucket.intercept(each).startswith(b"HTTP/1.1 500") for each in listings)
+        cluster.heal()
+        assert bucket.intercept(listings[0]) is None
+    assert bucket.missed == set()
