@@ -38,8 +38,9 @@ Progress = Callable[[float], None]
 def _open_zstd(stream: BufferedReader) -> Iterator[Any]:
     """Import zstd only for such a trace, and report its errors as gzip and bz2 do."""
     zstd = import_zstd()
+    window = zstd.DecompressionParameter.window_log_max  # `--long=31` exceeds the default
     try:
-        with zstd.open(stream) as decompressed:
+        with zstd.open(stream, options={window: window.bounds()[1]}) as decompressed:
             yield decompressed
     except zstd.ZstdError as error:
         raise OSError(str(error)) from error
@@ -50,6 +51,7 @@ _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"BZh": bz2.open,
     b"\xfd7zXZ": lzma.open,
     b"\x28\xb5\x2f\xfd": _open_zstd,
+    b"\x50\x2a\x4d\x18": _open_zstd,  # pzstd starts with a skippable frame
 }
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "is a ZIP archive: extract the trace first",
