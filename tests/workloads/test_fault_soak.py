@@ -11,7 +11,7 @@ from pinfold.core.errors import Refusal
 from pinfold.testing import ChaosCluster, ClusterOptions
 from pinfold.workloads.calls import CallResult
 from pinfold.workloads.demo import WorkloadOptions
-from pinfold.workloads.soak import fault_soak, steal_time
+from pinfold.workloads.soak import fault_soak, memory_growth, steal_time
 from pinfold.workloads.soak.availability import OpenLoopLoad, ScoredCall, score_availability
 from pinfold.workloads.soak.fault_soak import SCENARIOS, FaultSoak, parse_fault_kinds
 from tests import soak
@@ -73,13 +73,15 @@ def test_soak_parses_and_validates_fault_kinds(capsys):
 
 @pytest.mark.nightly
 @pytest.mark.processes
-def test_soak_passes_with_a_hung_store(monkeypatch):
+def test_soak_passes_with_a_hung_store(monkeypatch, capsys):
     monkeypatch.setattr(fault_soak, "REPEATS_MAX", 0)
+    monkeypatch.setattr(memory_growth, "LIFE_MINUTES_MIN", 0)
     report = FaultSoak(WorkloadOptions("soak", minutes=0.1), print, ["hung-store"]).run()
     # Ignore latency problems: timing is reliable only on an idle host.
     assert [problem for problem in report.problems if "latency rose" not in problem] == []
     assert "shared" in report.service[0]["named"]
     assert report.evictions > 0
+    assert capsys.readouterr().out.count("after its warm-up") == 4, "each server's memory is judged"
 
 
 @pytest.mark.slow
