@@ -1,4 +1,4 @@
-"""Small instances of SGLang's real host pools, for both tested versions."""
+"""Small instances of SGLang's real host pools, for all tested versions."""
 
 import inspect
 from types import SimpleNamespace
