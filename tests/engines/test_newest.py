@@ -14,6 +14,7 @@ pytestmark = [*require_engine("vllm"), pytest.mark.timeout(0)]
 LATEST = os.environ.get("PINFOLD_LATEST_ENGINES")
 NEWEST = Path(LATEST or ROOT / "build" / "newest")
 MIDDLE = ROOT / "build" / "vllm-0.35.0"
+MIDDLE_SGLANG = ROOT / "build" / "sglang-1.0.1"
 PATHS = "test_vllm_guards.py::test_each_transfer_path_restores_a_prompt"
 SEED = "test_vllm_differential.py::test_tokens_equal_those_without_a_cache[{}]"
 ARGUMENT_SEED = "test_vllm_differential.py::test_request_arguments_change_no_token[{}]"
@@ -90,9 +91,9 @@ SGLANG_ENGINES = [
 ]
 
 
-def run_tests(site, names, markers):
+def run_tests(site, names, markers, engine="vllm"):
     """Run engine tests with the packages in `site` in place of the installed ones."""
-    assert (site / "vllm").is_dir()
+    assert (site / engine).is_dir()
     tests = [f"tests/engines/{name}" for name in names]
     options = ["-q", "-W", "ignore", "-o", "timeout=1800", "-m", markers]
     subprocess.run(
@@ -129,6 +130,15 @@ def test_adapters_pass_with_the_newest_release(names, markers):
 )
 def test_connector_passes_with_vllm_0_35(names, markers):
     run_tests(MIDDLE, names, markers)
+
+
+@SLOW
+@pytest.mark.skipif(bool(LATEST), reason="only the latest releases are tried")
+@pytest.mark.parametrize(
+    ("names", "markers"), [(SGLANG, "not nightly"), (SGLANG_ENGINES, "")], ids=["quick", "engines"]
+)
+def test_backend_passes_with_sglang_1_0_1(names, markers):
+    run_tests(MIDDLE_SGLANG, names, markers, "sglang")
 
 
 @pytest.mark.skipif(not LATEST, reason="run tests/engines/run --latest")
