@@ -128,6 +128,18 @@ def test_batch_checks_only_its_own_adapter_and_only_once(program_core, make_adap
     assert checksum.call_count == len(program_core.workers)
 
 
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_failed_checksum_only_bypasses_pinfold(program_core, make_adapter, monkeypatch, is_loaded):
+    lora = make_adapter()
+    if is_loaded:
+        serve(program_core, lora)
+    checksum = Mock(side_effect=RuntimeError("out of memory"))
+    monkeypatch.setattr("pinfold.engines.vllm.lora_reads.compute_tensor_checksums", checksum)
+    _, stored = serve(program_core, lora)
+    assert stored is None
+    assert "checksum of a LoRA adapter" in program_core.log.exception.call_args.args[0]
+
+
 def test_request_without_an_adapter_shares_a_step_with_one(core, make_adapter):
     plain = core.add()
     looked_up, stored = serve(core, make_adapter())

@@ -115,7 +115,7 @@ class LoraAdapters:
     def checksum_new_adapters(self) -> None:
         """Call after a load, so that the program cannot write before the first checksum."""
         if self._is_exposed:
-            self._disown_written(())
+            self._look_for_direct_writes(())
 
     def _look_for_direct_writes(self, numbers: Container[int] | None) -> None:
         self._disown_written(numbers)

@@ -120,7 +120,12 @@ def disown_written_adapters(worker: Any, numbers: Container[int] | None, is_awak
         first = getattr(adapter, CHECKSUMS, None)
         if first is not None and numbers is not None and number not in numbers:
             continue
-        current = _checksum_adapter(manager, number, adapter, is_awake=is_awake)
+        try:
+            current = _checksum_adapter(manager, number, adapter, is_awake=is_awake)
+        except Exception:  # noqa: BLE001  # a device without free memory must not fail a request
+            log.exception("pinfold: cannot compute a checksum of a LoRA adapter")
+            setattr(adapter, CONTENT, Content.unknown("its tensors could not be read"))
+            continue
         if first is not None and current.is_written_since(first):
             setattr(adapter, CONTENT, Content.unknown("a program has written to its tensors"))
         elif first is None or first.in_slot is None:
