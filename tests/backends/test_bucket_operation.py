@@ -13,6 +13,7 @@ import time
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -260,6 +261,15 @@ def test_any_read_that_names_a_version_makes_a_leftover(memory, method):
     assert store.check(WAIT_S, write=True) == "c1 cold"
     found = [(each.is_confirmed, "versioned" in each.detail) for each in scan(store).leftovers]
     assert found == ([(True, True)] if method in ("head", "get") else [])
+
+
+@pytest.mark.parametrize(("method", "reads"), [("", 0), ("put", 1)])
+def test_only_the_first_put_that_names_a_version_costs_a_read(memory, method, reads):
+    bucket = BucketStore("s3://bucket")._objects
+    bucket._s3 = Mock(put=VersionedBucket(memory, method).put, head=Mock(wraps=memory.head))
+    bucket.put_object("first")
+    bucket.put_object("second")
+    assert bucket._s3.head.call_count == reads
 
 
 def test_only_the_last_page_of_a_listing_sweeps(memory, monkeypatch):

@@ -450,3 +450,10 @@ def test_only_neighbors_in_one_storage_are_merged():
     assert [len(tensors.merge_adjacent_tensors(parts)) for parts in unmerged] == [2] * 6
     merged = tensors.merge_adjacent_tensors(memory[1:].split(3), bytes_max=24)
     assert [each.tolist() for each in merged] == [each.tolist() for each in memory[1:].split(6)]
+
+
+@pytest.mark.skipif(IS_REAL, reason="needs two devices")
+@pytest.mark.parametrize(("device", "current"), [("cuda:1", 1), ("cpu", 0)])
+def test_kernels_run_on_the_device_of_their_tensors(gpu, device, current):
+    with tensors.select_device(torch.device(device)):
+        assert torch.cuda.current_device() == current

@@ -131,6 +131,18 @@ def test_node_lease_expires_on_time_without_input() -> None:
     assert expired_ms[0] == started_ms + 2_700
 
 
+def test_host_learns_of_a_registration_that_waits_for_the_nodes_old_copies() -> None:
+    harness = DirectoryHarness()
+    put_off = list[reports.Register]()
+    harness.loop.on_put_off = put_off.append
+    harness.run_iteration((NODE, reports.Register(NodeName("n"), "old", NODE, 8, cluster="c1")))
+    assert put_off == []
+    harness.loop.machine.state.membership.expiring_nodes[NodeName("n")] = NO_COPY
+    restarted = reports.Register(NodeName("n"), "new", NODE, 8, cluster="c1")
+    harness.run_iteration((NODE, restarted))
+    assert put_off == [restarted]
+
+
 def test_loop_iteration_is_time_bounded_with_slow_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = DirectoryHarness()
     step = harness.loop.machine.step

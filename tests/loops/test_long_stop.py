@@ -2,6 +2,7 @@
 
 import io
 from collections import deque
+from itertools import pairwise
 
 import pytest
 from attrs import evolve
@@ -16,7 +17,7 @@ from pinfold.core.requests import NodeRefused, Write
 from pinfold.loops.logs import Log
 from pinfold.loops.node.health import HUNG_MS, FailureDetector
 from pinfold.loops.node.loop import Limits, NodeLoop
-from pinfold.loops.node.stopping import UNFLUSHED
+from pinfold.loops.node.stopping import RETRY_MS, UNFLUSHED
 from pinfold.system.progress import watch_progress
 from pinfold.transport.base import Counters
 from tests.support.node_harness import DIRECTORY, STORE, NodeHarness, make_config, make_spec
@@ -289,6 +290,26 @@ def test_full_tier_without_evictions_is_no_failure():
     assert node.now_ms < 6_000, "only the directory was awaited"
 
 
+def test_hung_disk_fails_the_stop_although_not_all_groups_would_fit():
+    node = StoppingNode(NEVER, ssd=4)
+    assert node.run_until() == 1
+
+
+def test_retries_of_a_flush_pause():
+    node = make_node_with_a_fault("space", bool)
+    retried_ms = []
+    step = node.loop.step
+
+    def record(event):
+        if isinstance(event, events.FlushRetryDue):
+            retried_ms.append(node.now_ms)
+        step(event)
+
+    node.loop.step = record
+    node.run_until()
+    assert min(later - earlier for earlier, later in pairwise(retried_ms)) >= RETRY_MS
+
+
 def start_io(node, work):
     """Return a failure detector that has seen `work` start."""
     detector = FailureDetector(node.harness.node, node, lambda: node.now_ms, node.disk)
@@ -327,3 +348,9 @@ def test_disk_refuses_writes_only_after_a_long_silence(waited_ms, piece_ms, is_r
     node.now_ms += waited_ms
     detector.send(DIRECTORY, Heartbeat("n1", 1, 1, 1))
     assert bool(detector.writes.refusals) is is_refusing
+
+
+def test_failed_deletion_says_nothing_about_the_disks_space():
+    detector = start_io(StoppingNode(NEVER), ReleaseInstance(1, FILE))
+    detector.observe_state_machine_step(events.WorkFailed(1, COPY, Reason.NO_SPACE), Ready(), 0)
+    assert not detector.writes.is_disk_full

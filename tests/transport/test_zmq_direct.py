@@ -265,3 +265,11 @@ def test_ipv6_works_in_both_directions(wires: Callable[..., Any], client: Client
     assert pipe is None or pipe.socket.family == socket.AF_INET6
     with pytest.raises(CannotBind, match="--advertise"):
         ServerWire("tcp://[::]:0")
+
+
+def test_direct_socket_leaves_its_old_port(server: ServerWire) -> None:
+    old_address = server._listeners.tcp.socket.getsockname()
+    with server._listeners.tcp.socket:  # or the garbage collector would close it
+        server.listen_on_direct_port(0)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(old_address)

@@ -269,6 +269,12 @@ def test_tenant_cannot_see_usage_of_other_tenants() -> None:
     assert [name for name in names if can_see_counter(name, "")] == names
 
 
+@pytest.mark.parametrize("name", ["ignored_file.key of c", "refused_client.c"])
+def test_tenant_cannot_see_counters_that_may_name_another_tenants_key(name) -> None:
+    assert can_see_counter(name, "")
+    assert not can_see_counter(name, "a/")
+
+
 @pytest.mark.processes
 def test_greedy_tenant_loses_only_own_groups_in_real_cluster() -> None:
     def make_key(tenant: str, number: int) -> pinfold.Key:
