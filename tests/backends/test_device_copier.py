@@ -148,6 +148,21 @@ def test_concurrent_callers_get_their_own_blocks(path):
     assert all(each.has_only(range(5)) for each in callers)
 
 
+def test_long_call_queues_only_a_few_batches_ahead(path, monkeypatch):
+    monkeypatch.setattr(copier, "BATCH_BLOCKS_MAX", 1)
+    device_copier = path.get_copier()
+    start_batch = device_copier._start_batch
+    queue_lengths = []
+
+    def start_and_count(blocks, positions, enqueue, queued):
+        start_batch(blocks, positions, enqueue, queued)
+        queue_lengths.append(len(queued))
+
+    monkeypatch.setattr(device_copier, "_start_batch", start_and_count)
+    assert device_copier.upload(Blocks(path, [512], count=6).copies) == [True] * 6
+    assert queue_lengths == [1, 2, 3, 4, 4, 4]
+
+
 def test_interrupted_upload_has_ended_its_batches(path, monkeypatch):
     blocks = Blocks(path, [40_000], count=4)
     device_copier = path.get_copier()

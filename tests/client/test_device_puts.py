@@ -13,9 +13,10 @@ import torch
 import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
 from pinfold.backends import tensors
-from pinfold.backends.device import staging
+from pinfold.backends.device import TRIAL_VARIABLE, staging
 from pinfold.client import chains, device_puts
 from pinfold.client.device import HashedBlocks
+from pinfold.client.put_rounds import should_stage
 from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.device_path import (
@@ -112,6 +113,24 @@ def test_asyncio_puts_use_the_device(path, host_downloads):
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
         assert len(asyncio.run(store(cluster.endpoint))) == GROUPS - 1
         assert (list_intact(cache), host_downloads) == (list(range(GROUPS)), [])
+
+
+def test_choice_of_the_path_leaves_an_iterator_of_puts_whole(path):
+    puts = zip(KEYS, make_chunks(path), strict=True)
+    assert not should_stage(None, puts, Tier.DRAM, keep_pin=False)
+    assert len(list(puts)) == GROUPS
+
+
+def test_puts_are_staged_only_in_trials(path, monkeypatch):
+    puts = [(KEYS[0], make_chunks(path)[0])]
+    assert should_stage(None, puts, Tier.DRAM, keep_pin=False)
+    monkeypatch.delenv(TRIAL_VARIABLE)
+    assert not should_stage(None, puts, Tier.DRAM, keep_pin=False)
+
+
+def test_group_id_in_place_of_a_key_is_named(path, cache):
+    with pytest.raises(TypeError, match="Key"):
+        cache.put_cache(group_id(KEYS[0]), make_chunks(path)[0])
 
 
 def test_invalid_last_group_stores_nothing(path, cache):

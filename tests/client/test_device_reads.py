@@ -93,6 +93,11 @@ def test_read_passes_through_no_host_copy(path, cache, host_reads, caplog, arran
     assert (results[1].checksums, results[1].data) == (plain.checksums, ())
 
 
+def test_read_of_some_blocks_has_only_their_checksums(cache):
+    first, _, last = cache.get_cache(make_key(0)).checksums
+    assert cache.get_cache(make_key(0), blocks=[0, 2]).checksums == (first, last)
+
+
 def test_read_leaves_the_rest_of_a_larger_tensor(path, cache, host_reads):
     target = torch.zeros(KV.numel() + 100, dtype=KV.dtype, device=DEVICE)
     cache.get_into(make_key(0), target)

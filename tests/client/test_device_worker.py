@@ -173,6 +173,13 @@ def test_load_fills_its_blocks_without_a_window(reader, caplog, monkeypatch):
     assert caplog.text.count("go straight to the device") == 1
 
 
+def test_small_load_takes_the_device_path_too(reader, monkeypatch):
+    monkeypatch.setattr("pinfold.client.shared_memory.DEVICE_PATH_BYTES_MIN", 2**30)
+    assert reader.start_load(list_pieces(STORED[:1])).result()
+    assert reader.has_only({1: 1, 2: 2})
+    assert reader.host_copies == 0
+
+
 def test_probe_takes_the_device_path_and_writes_nothing(path, reader):
     path.copies.clear()
     reader.loads.start_probe(TEMPLATE, [("n1", Shard(b"\0", 0, Piece(0, 0, ())))])
