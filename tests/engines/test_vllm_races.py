@@ -165,3 +165,24 @@ def test_every_request_finishes_with_the_right_kv(empty_tenant_options, seed):
         assert pool.get_num_free_blocks() == free_blocks
         manager = scheduler.connector._catalog
         assert (manager._prompts, manager._storing) == ({}, {})
+
+
+def test_reset_may_preempt_a_request_that_the_next_step_loads(empty_tenant_options, monkeypatch):
+    from tests.engines.modelless import Model, start_modelless_engine
+
+    monkeypatch.setattr("pinfold.engines.queueing.LookupWaits.take_wait_s", lambda *_: HANG_S)
+    with start_modelless_engine(Model(), **empty_tenant_options) as engine:
+        scheduler = engine.scheduler
+        assert engine.serve_cold([1, 2, 3]) == [0]
+        # A store in flight would delay the load.
+        request = engine.make_request([1, 2, 3], max_tokens=8, max_offload_tokens=0)
+        name = engine.add_request(request)
+        while not request.num_output_tokens:
+            engine.step()
+        assert scheduler.reset_prefix_cache(reset_running_requests=True)
+        steps = []
+        engine.forward = steps.append
+        engine.finish(name)
+        assert steps[0].preempted_req_ids == {name}
+        assert [job.req_id for job in steps[0].kv_connector_metadata.load_jobs.values()] == [name]
+        assert request.num_output_tokens == 8

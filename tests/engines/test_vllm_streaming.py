@@ -100,6 +100,19 @@ def test_preempted_session_loads_its_parts_and_stores_the_next(empty_tenant_opti
 
 
 @SLOW
+@pytest.mark.parametrize("path", PATHS)
+def test_request_that_a_reset_preempts_ends_with_its_tokens(empty_tenant_options, model, path):
+    """The step after the reset may already load the request."""
+    prompt = make_prompt(1, 300)
+    with start_engine_on_path(model, path, empty_tenant_options) as llm:
+        expected = llm.ask(prompt)["tokens"]
+        [name] = llm.add_requests([prompt], len(expected), {"max_offload_tokens": 0})
+        llm.run_steps(4)
+        llm.preempt_all()
+        assert llm.run_steps(None)[name]["tokens"] == expected
+
+
+@SLOW
 @pytest.mark.parametrize("path", [PATHS[0], PATHS[2]])
 def test_recurrent_model_stores_only_the_first_part(empty_tenant_options, tmp_path, path):
     model = make_model(tmp_path / "model", family="Qwen3Next", recurrent_gain=5)
@@ -113,12 +126,16 @@ def test_recurrent_model_stores_only_the_first_part(empty_tenant_options, tmp_pa
 
 
 @SLOW
-def test_speculation_stores_only_the_first_part(empty_tenant_options, model):
+@pytest.mark.parametrize("path", [PATHS[0], PATHS[2]])
+def test_speculation_stores_only_the_first_part(empty_tenant_options, model, path):
     skip_without_speculation()
     options = {"speculative_config": NGRAM}
-    with start_engine_on_path(model, "workers", empty_tenant_options, **options) as llm:
+    with start_engine_on_path(model, path, empty_tenant_options, **options) as llm:
         send_part(llm, make_prompt(1, 300), 1)
-        assert end_session_and_check(llm, send_part(llm, make_prompt(2, 300), 1)) == 256
+        text = send_part(llm, make_prompt(2, 300), 1)
+        llm.add_requests([text], 1)  # it finds the later part's blocks in vLLM's own cache
+        llm.run_core_steps(3)
+        assert end_session_and_check(llm, text) == count_whole_chunk_tokens(llm, 300)
         assert "streaming input with speculative decoding" in llm.read_log()
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 from typing import Any, Final
 
 from vllm import __version__
@@ -228,6 +229,21 @@ def drop_replaced_block_tables(scheduler: Any, scheduler_output: Any) -> None:
     for request in scheduler_output.scheduled_new_reqs:
         for state in scheduler._req_status[request.req_id].group_states:
             state.block_ids.clear()
+
+
+def hide_preemptions_of_loading_requests(scheduler: Any, scheduler_output: Any) -> Any:
+    """Return the step without the preemptions of the requests whose load it starts.
+
+    A cache reset preempts between two steps, so one step can have both. Before 0.35, vLLM then
+    takes the load for a store to flush, and fails an assertion.
+    """
+    preempted = scheduler_output.preempted_req_ids
+    if not preempted or hasattr(scheduler, "_job_statuses"):  # since 0.35
+        return scheduler_output
+    loading = {job.req_id for job in scheduler._current_batch_load_jobs.values()}
+    output = copy(scheduler_output)  # the workers must still learn of each preemption
+    output.preempted_req_ids = preempted - loading
+    return output
 
 
 def drop_stale_window_blocks(scheduler: Any) -> None:

@@ -13,6 +13,7 @@ from pinfold.engines.vllm.compat import (
     allow_repeated_reset,
     drop_replaced_block_tables,
     drop_stale_window_blocks,
+    hide_preemptions_of_loading_requests,
 )
 from pinfold.engines.vllm.hooks import EngineHooks, wrap_method
 from pinfold.engines.vllm.streaming import StreamingGuard
@@ -50,6 +51,7 @@ class ForeignConnector:
         self._hooks.load_adapters(scheduler_output)
         self._streaming.stop_inexact_stores(scheduler_output)
         step = hide_states_beyond_limits(scheduler, scheduler_output)
+        step = hide_preemptions_of_loading_requests(scheduler, step)
         drop_replaced_block_tables(scheduler, step)
         return build_meta(step)
 
