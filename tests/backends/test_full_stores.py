@@ -1,8 +1,10 @@
 """A shared store that refuses every put."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from pinfold.backends.tier import TierFull, TierIo
+from pinfold.backends.tier import FolderTier, TierFull, TierIo
 from pinfold.backends.tiers.blobs import BlobTier
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.cli.doctor.findings import FAIL, OK
@@ -57,9 +59,15 @@ def open_tier(_folder, state):
     return BlobTier(values)
 
 
+def open_plain_tier(_folder, state):
+    """A tier that does not derive from pinfold's classes."""
+    return Mock(FolderTier, copies=Mock(side_effect=TierIo("down") if state == "down" else None))
+
+
+@pytest.mark.parametrize("factory", ["open_tier", "open_plain_tier"])
 @pytest.mark.parametrize(
     ("option", "verdict"), [("state=up", OK), ("state=down", FAIL), ("a=", FAIL)]
 )
-def test_doctor_asks_a_custom_backend_and_needs_no_folder(tmp_path, option, verdict):
-    store = StoreSettings(tmp_path / "none", backend=f"{__name__}:open_tier", options=(option,))
+def test_doctor_asks_a_custom_backend_and_needs_no_folder(tmp_path, factory, option, verdict):
+    store = StoreSettings(tmp_path / "none", backend=f"{__name__}:{factory}", options=(option,))
     assert judge_shared_store("cold", probe_shared_store(store, "cold")).verdict == verdict

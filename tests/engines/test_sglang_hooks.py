@@ -1,6 +1,7 @@
 """An SGLang server's name follows the requests to its scheduler, and only those that it sees."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -118,6 +119,22 @@ def test_clear_without_a_new_name_says_how_to_share_again(storage_factory, file,
     storage.clear()
     assert read_revision(storage) == "private"
     assert f"version is unknown; write it to {file} before each clear" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "is_at_once"), [("FlushCacheReqInput", False), ("ContinueGenerationReqInput", True)]
+)
+def test_request_that_may_follow_a_direct_write_costs_one_checksum(monkeypatch, name, is_at_once):
+    from pinfold.engines.sglang import hooks
+
+    weights = Mock(is_awake=True)
+    monkeypatch.setattr(hooks, "ServerWeights", lambda _: weights)
+    watcher = hooks.SchedulerHooks()
+    watcher.on_request(Mock(), None, type(name, (), {})())
+    assert weights.compute_checksum.call_count == is_at_once
+    for _ in range(2):
+        watcher.on_batch(Mock())
+        assert weights.compute_checksum.call_count == 1
 
 
 def test_only_a_hash_that_is_not_the_contents_changes():

@@ -128,6 +128,20 @@ def test_batch_checks_only_its_own_adapter_and_only_once(program_core, make_adap
     assert checksum.call_count == len(program_core.workers)
 
 
+def test_written_adapter_is_not_checked_again(program_core, make_adapter, monkeypatch):
+    from pinfold.engines.identity.tensor_checksums import compute_tensor_checksums
+
+    lora = make_adapter()
+    serve(program_core, lora)
+    train(program_core, lora)
+    assert serve(program_core, lora) == (None, None)
+    checksum = Mock(wraps=compute_tensor_checksums)
+    monkeypatch.setattr("pinfold.engines.vllm.lora_reads.compute_tensor_checksums", checksum)
+    program_core.resume_scheduler()
+    assert serve(program_core, lora) == (None, None)
+    assert checksum.call_count == 1, "only by the worker whose tensors are unchanged"
+
+
 @pytest.mark.parametrize("is_loaded", [False, True])
 def test_failed_checksum_only_bypasses_pinfold(program_core, make_adapter, monkeypatch, is_loaded):
     lora = make_adapter()

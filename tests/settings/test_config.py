@@ -337,6 +337,11 @@ def test_lowering_high_watermark_lowers_default_low_watermark():
     assert load({"node.high_percent": "85"}).settings.node.low_percent == 83
 
 
+def test_raising_high_watermark_leaves_default_low_watermark():
+    raised = load({"node.high_percent": "100"}).settings.node
+    assert raised.low_percent == load({}).settings.node.low_percent
+
+
 @pytest.mark.parametrize(("size", "slots"), [("0", 512 * 256), ("1B", 1), ("16KiB", 4)])
 def test_only_a_group_size_of_zero_selects_the_automatic_one(size, slots):
     assert load({"node.group": size}).settings.node_config("").group_slots == slots

@@ -17,6 +17,8 @@ from pinfold.backends.base import StoreError, StoreFull
 from pinfold.backends.metadata import etcd_anonymous
 from pinfold.backends.metadata.etcd_anonymous import AnonymousWrite
 from pinfold.backends.metadata.etcd_client import EtcdClient
+from pinfold.loops.logs import make_log
+from pinfold.processes.etcd_guard import EtcdGuard
 from pinfold.processes.probe import find_free_port
 from pinfold.settings.etcd import ask_for_anonymous_write
 from pinfold.settings.sources import load
@@ -171,6 +173,11 @@ def test_directory_without_a_key_refuses_a_login_that_etcd_ignores(etcd, cli, tm
     flags = f"--bind=127.0.0.1:{find_free_port()}", f"--etcd={etcd.urls[0]}", *login
     done = subprocess.run([PINFOLD, "directory", *flags], capture_output=True, check=False)
     assert (done.returncode, REFUSAL in done.stderr.decode()) == (2, True)
+
+
+def test_consent_to_an_open_etcd_is_no_warning_without_keys():
+    values = {"etcd.endpoints": "http://127.0.0.1:1", "etcd.allow_anonymous": "true"}
+    assert EtcdGuard(load(values).settings, make_log("directory")).collect_counters() == {}
 
 
 def test_silent_etcd_is_asked_again(make_site, tmp_path, stack):
