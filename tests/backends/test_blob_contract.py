@@ -153,6 +153,18 @@ class DeletesBeforePut(DictBlobs):
         return value
 
 
+class EmptiesBeforePut(DeletesBeforePut):
+    """A put in another thread leaves an empty value until a read has seen that."""
+
+    def delete(self, key):
+        self.values[key] = b""
+
+    def get(self, key):
+        if (value := super().get(key)) == b"":
+            self.seen.set()
+        return value
+
+
 class CollectsPagesByOffset(DictBlobs):
     """Its second round of deletions falls between two pages of a listing."""
 
@@ -204,6 +216,7 @@ def run_one_test(suite, name):
         (ListsLiveView, LISTING, "changed size"),
         (ListsByOffset, LISTING, "paused while others were deleted lacks"),
         (CollectsPagesByOffset, LISTING, "during the deletion of others lacks"),
+        (EmptiesBeforePut, ATOMICITY, "returned 0 bytes"),
         (ListsTopLevel, KEYS, "lacks 1"),
         (ListsTopLevel, FENCE, "has no key"),
         (ListsFolders, KEYS, "does not exist"),

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 
@@ -118,10 +119,34 @@ def test_suite_reads_each_run_back() -> None:
             checksums, blocks = super().load(*arguments, **options)
             return checksums, blocks[:-1]
 
-    suite = type("Suite", (MemoryTierKit,), {"make": LosesBlocks})()
+    assert_test_fails(LosesBlocks, "test_runs_keep_their_whole_spec_with_every_checksum")
+
+
+def assert_test_fails(tier, name) -> None:
+    suite = type("Suite", (MemoryTierKit,), {"make": tier})()
     suite.setup_method()
     try:
         with pytest.raises(AssertionError):
-            suite.test_runs_keep_their_whole_spec_with_every_checksum()
+            getattr(suite, name)()
     finally:
         suite.teardown_method()
+
+
+def test_suite_catches_a_tier_that_verifies_only_single_blocks() -> None:
+    class TrustsWholeCopies(MemoryTier):
+        def load(self, instance, spec, blocks):
+            if len(blocks) == 1:
+                return super().load(instance, spec, blocks)
+            return (), ()
+
+    assert_test_fails(TrustsWholeCopies, "test_a_turned_bit_is_never_returned")
+
+
+@pytest.mark.parametrize("method", ["write", "load", "verify", "release", "scan", "copies"])
+def test_suite_catches_any_call_that_a_closed_tier_accepts(method) -> None:
+    def ignore_refusal(tier, *arguments):
+        with suppress(TierRefused):
+            return getattr(MemoryTier, method)(tier, *arguments)
+
+    tier = type("StaysOpen", (MemoryTier,), {method: ignore_refusal})
+    assert_test_fails(tier, "test_a_closed_tier_refuses_and_closes_twice")

@@ -302,6 +302,34 @@ def test_sleep_of_a_job_delays_only_that_job():
     assert collect(main, 5) == {(1, 2)}
 
 
+def test_timer_that_a_blocking_sleep_has_passed_fires_in_the_next_iteration():
+    async def main():
+        loop = asyncio.get_running_loop()
+        fired = []
+        loop.call_later(1, fired.append, "late")
+        loop.call_later(0.001, bool)
+        await asyncio.sleep(0.001)
+        time.sleep(2)  # noqa: ASYNC251, TID251
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        return tuple(fired)
+
+    assert collect(main) == {("late",)}
+
+
+def test_shutdown_without_a_wait_hurries_no_job():
+    async def main():
+        ran = []
+        executor = ThreadPoolExecutor(1)
+        job = asyncio.get_running_loop().run_in_executor(executor, ran.append, "job")
+        executor.shutdown(wait=False)
+        at_shutdown = tuple(ran)
+        await job
+        return at_shutdown, tuple(ran)
+
+    assert collect(main, 1) == {((), ("job",))}
+
+
 def test_long_sleep_is_still_a_blocking_call():
     async def main():
         time.sleep(600)  # noqa: ASYNC251, TID251

@@ -2,6 +2,7 @@
 
 import sys
 from textwrap import indent
+from types import SimpleNamespace
 
 import pytest
 
@@ -64,6 +65,12 @@ def test_misplaced_or_misspelled_variable_is_refused(check, text):
     name = text.removeprefix("def ").replace("(", " ").split()[0]
     with pytest.raises(BadMachine, match=f"`{name}` is not checked"):
         check(text)
+
+
+def test_imported_property_is_refused_too(check, monkeypatch):
+    monkeypatch.setitem(sys.modules, "properties", SimpleNamespace(eventually=[lambda _: True]))
+    with pytest.raises(BadMachine, match="`eventually` is not checked"):
+        check("from properties import eventually")
 
 
 @pytest.mark.parametrize(
