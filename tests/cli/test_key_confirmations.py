@@ -12,7 +12,7 @@ from attrs import evolve
 
 from pinfold.cli import allowlists, revocation
 from pinfold.core.answers import NodeLine, StatusReport
-from pinfold.loops.roles import MAPPED_PREFIX, VERSION_COUNTER, Roles
+from pinfold.loops.roles import MAPPED_PREFIX, TRUSTED_PREFIX, VERSION_COUNTER, Roles
 from pinfold.processes import probe
 from pinfold.settings.keys import make_key, read_allowlist, read_key, read_revoked_keys
 from pinfold.transport.keys import Allowlist, strip_public_key
@@ -202,6 +202,7 @@ def test_only_a_refused_key_is_followed_by_the_next(cli, servers, failures, erro
         ("outdated", "has not received the allowlist"),
         ("without counters", "has not received the allowlist"),
         ("mapped", "has given its shared memory"),
+        ("obeying", "still obeys the key"),
     ],
 )
 def test_node_that_may_serve_the_key_keeps_the_revocation_open(cli, servers, state, problem):
@@ -211,6 +212,7 @@ def test_node_that_may_serve_the_key_keeps_the_revocation_open(cli, servers, sta
         "without counters": {},
         "outdated": {VERSION_COUNTER: 1},
         "mapped": {VERSION_COUNTER: 1, MAPPED_PREFIX + read_public("second"): 1},
+        "obeying": {VERSION_COUNTER: 1, TRUSTED_PREFIX + read_public("second"): 1},
     }
     servers.lines = [LINE]
     servers.node_counters["n1"] = counters[state]

@@ -46,6 +46,19 @@ def test_chunk_above_64_mib_round_trips(make_engine):
     assert (target == data) is True
 
 
+def test_lookup_counts_as_progress_for_those_behind_it(make_engine):
+    chunks = make_engine()
+    chunks.locate([list(map(group_id, KEYS))], chain=True)
+    assert chunks.answered_keys == len(KEYS)
+
+
+def test_each_operation_adds_its_time(make_engine):
+    chunks = make_engine()
+    chunks.store(make_random_chunks())
+    assert chunks.take_times_us()["store"] > 0
+    assert not chunks.take_times_us()
+
+
 def test_new_prompt_needs_one_lookup_until_a_store_finds_a_chunk(make_engine, cache, monkeypatch):
     worker = make_engine()
     locate = cache.locate

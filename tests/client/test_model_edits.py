@@ -34,3 +34,9 @@ def test_write_is_noticed_unless_the_engine_makes_such_writes(name, rope_type, i
     before = observe()
     layer.get_buffer(name).mul_(4)
     assert [old != new for old, new in zip(before, observe(), strict=True)] == [is_noticed] * 2
+
+
+def test_sample_leaves_out_a_parameter_without_memory():
+    layer = torch.nn.Linear(4, 4)
+    offloaded = torch.nn.Linear(4, 4, device="meta")
+    assert sample_weights([layer, offloaded]) == sample_weights([layer])

@@ -17,6 +17,7 @@ from pinfold import Key, Layout, LocalCache
 from pinfold.backends import tensors
 from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.tiers import hbm
+from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.engines.outage import KnownChunks
 from pinfold.engines.transformers import packing, transfers
 from tests.client.test_cuda import injects_faults
@@ -370,3 +371,18 @@ def test_packed_model_equals_the_uncached_one(monkeypatch, tier, window):
         cached = make_prefix_cache(model, cache, chunk_tokens=16)
         prompts = PROMPT[:, :70], PROMPT, PROMPT
         assert [count_hit_tokens(cached, prompt) for prompt in prompts] == [0, 64, 144]
+
+
+def test_pack_ends_with_a_run(monkeypatch):
+    token_bytes = 2 * 8
+    monkeypatch.setattr(packing, "PACK_BYTES", (RECOMMENDED_RUN + 5) * token_bytes)
+    chunks = RECOMMENDED_RUN + 8
+    layer = torch.zeros(1, 1, chunks, 2), torch.zeros(1, 1, chunks, 2)
+    packer = packing.Packer([layer], list(range(chunks + 1)), torch.device("cpu"))
+    assert list(map(len, packer.packs)) == [RECOMMENDED_RUN, 8]
+
+
+@pytest.mark.parametrize(("bytes_max", "length"), [(1, 1), (30, 3), (10**6, RECOMMENDED_RUN)])
+def test_batch_is_limited_by_its_bytes_and_by_a_run(bytes_max, length):
+    chunks = [[torch.zeros(10, dtype=torch.uint8)]] * 100
+    assert transfers._split_into_batches(chunks, bytes_max)[0] == slice(0, length)

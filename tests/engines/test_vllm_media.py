@@ -3,6 +3,7 @@
 import json
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -196,3 +197,14 @@ def test_streaming_request_bypasses_from_its_first_image_on():
     assert inputs.are_covered()
     request.mm_features.append(make_feature("a", 0, torch.ones(3)))
     assert not inputs.are_covered()
+
+
+def test_engine_remembers_only_its_recent_names(monkeypatch):
+    from pinfold.engines.vllm import media
+
+    monkeypatch.setattr(media, "NAMES_MAX", 2)
+    monkeypatch.setattr(media, "_checksum_item", str)
+    names = media.MediaNames()
+    for name in "abac":
+        names.identify(SimpleNamespace(mm_features=[Mock(identifier=name)]))
+    assert list(names._contents) == ["a", "c"]

@@ -273,3 +273,12 @@ def test_direct_socket_leaves_its_old_port(server: ServerWire) -> None:
         server.listen_on_direct_port(0)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(old_address)
+
+
+@pytest.mark.parametrize("wires", ["far"], indirect=True)
+def test_direct_socket_goes_to_the_servers_own_host(wires: Callable[..., Any]) -> None:
+    server = wires(ServerWire, "tcp://127.0.0.2:0")
+    client = wires(ClientWire, "client/a")
+    send_until_received(client, server, make_node_stat_request(1))
+    link, _ = client._links[server.address]
+    assert link.direct is not None

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,6 +26,7 @@ from pinfold.transport.codec import decode_message, encode_message, pack_batch, 
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
 from pinfold.transport.queues import PART_HEADER_BYTES, pack_payload_frame_header
 from pinfold.transport.releases import RELEASE
+from pinfold.transport.sockets.context import SharedContext
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.open_files import read_descriptors
 from tests.support.waiting import WAIT_S, assert_is_prompt, wait_until
@@ -554,3 +556,15 @@ def test_forked_child_cannot_use_or_break_parent_wire() -> None:
         check=False,
     )
     assert (result.returncode, result.stdout) == (0, "survived\n"), result.stderr
+
+
+def test_context_of_a_forks_parent_is_kept_from_the_collector(monkeypatch) -> None:
+    """Its destructor would wait for threads that only the parent has."""
+    shared = SharedContext()
+    inherited = weakref.ref(shared.acquire())
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: -1)
+        assert shared.acquire() is not inherited()
+        shared.release()
+    assert inherited() is not None
+    inherited().term()

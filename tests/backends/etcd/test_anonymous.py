@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from threading import Event, Thread
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -134,6 +135,14 @@ def test_open_etcd_that_shares_no_cipher_with_python_is_open(tmp_path, monkeypat
 def test_failed_tls_handshake_is_no_refusal(etcd):
     etcd.urls = [etcd.urls[0].replace("http", "https")]
     assert ask(etcd) is AnonymousWrite.UNANSWERED
+
+
+def test_generic_alert_is_a_refusal_if_the_write_fails_too(monkeypatch):
+    alert = f"SSLV3_{etcd_anonymous._GENERIC_ALERT}"
+    monkeypatch.setattr(etcd_anonymous, "_read_handshake_alert", lambda _: alert)
+    client = Mock(delete_once=Mock(side_effect=StoreError("the connection was lost")))
+    answer = etcd_anonymous.try_anonymous_write(client, "https://127.0.0.1:1")
+    assert answer is AnonymousWrite.REFUSED
 
 
 def answer_with_http_status(listener, status):

@@ -304,6 +304,14 @@ def test_retry_evicts_for_a_copy_whose_space_another_has_taken() -> None:
     assert world.node.state.eviction_request != NO_SPACE_REQUEST
 
 
+def test_first_flush_on_a_full_device_asks_for_an_eviction() -> None:
+    world = make_node_with_dram_copies(ssd=64)
+    world.step(events.EndAsked())
+    world.complete_io(world.pending_operations(CloneInstance)[0])
+    fail_all_writes(world, Reason.NO_SPACE)
+    assert world.node.state.eviction_request != NO_SPACE_REQUEST
+
+
 def test_retry_on_a_full_device_deletes_and_evicts_nothing() -> None:
     world = make_node_with_dram_copies(ssd=64)
     world.step(events.EndAsked())
