@@ -146,6 +146,22 @@ def test_lower_priority_does_not_pass_a_held_miss(start, policy, may_pass):
     assert queue.run() == [short] * may_pass
 
 
+def test_hit_keeps_its_turn_while_it_waits_for_a_probe(start, monkeypatch):
+    queue = start()
+    queue.add(HIT)
+    queue.add(LONG)
+    with monkeypatch.context() as patch:
+        patch.setattr("pinfold.engines.vllm.recompute.RecomputePolicy.limit_hit", lambda *_: None)
+        assert queue.run() == []
+
+
+def test_prompts_with_the_same_first_chunk_have_the_same_root(start):
+    queue = start()
+    names = [queue.add(prompt) for prompt in ([5, 6], [5, 7], [8, 6])]
+    first, second, other = [queue.manager.get_lookup(name).current.template.root for name in names]
+    assert first == second != other
+
+
 def test_request_keeps_its_turn_while_another_loads_its_prefix(start):
     queue = start()
     hit, same_prefix = queue.add(HIT), queue.add(HIT + [4] * 40)
