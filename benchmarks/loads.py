@@ -48,8 +48,8 @@ CALL_CHUNKS = 16
 TOTAL_BYTES_MIN = 256 * MIB
 REDIS_RATIOS = {MIB: 0.83, 4 * MIB: 1.0, 16 * MIB: 1.1}
 """The usual rates over plain TCP relative to Redis by chunk size, from which the floors derive."""
-NODE_CPU_RATIO_MAX = 0.6
-"""Relative to Redis. A node that copied what it sends would exceed this."""
+NODE_CPU_RATIO_MAX = 0.9
+"""Relative to Redis 8.8. A node takes 0.45 to 0.7, and 1.2 to 1.4 if it copies what it sends."""
 STARTS = 5
 """The servers are started this often, because the ratio differs by a tenth between two starts."""
 ROUNDS_PER_START = 5

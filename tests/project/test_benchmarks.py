@@ -196,12 +196,12 @@ def test_loads_benchmark_measures_each_round() -> None:
 @pytest.mark.parametrize(
     ("mib", "chunks", "rate", "cpu", "failures"),
     [
-        (1, 32, 42, 59, 0),
-        (1, 32, 41, 59, 1),
-        (4, 16, 51, 59, 0),
-        (4, 16, 49, 59, 1),
-        (16, 2, 54, 59, 1),
-        (16, 2, 56, 61, 1),
+        (1, 32, 42, 89, 0),
+        (1, 32, 41, 89, 1),
+        (4, 16, 51, 89, 0),
+        (4, 16, 49, 89, 1),
+        (16, 2, 54, 89, 1),
+        (16, 2, 56, 91, 1),
     ],
 )
 def test_loads_benchmark_fails_beyond_its_bounds(mib, chunks, rate, cpu, failures) -> None:
