@@ -238,7 +238,8 @@ def hide_preemptions_of_loading_requests(scheduler: Any, scheduler_output: Any) 
     takes the load for a store to flush, and fails an assertion.
     """
     preempted = scheduler_output.preempted_req_ids
-    if not preempted or hasattr(scheduler, "_job_statuses"):  # since 0.35
+    expects_loads = hasattr(scheduler, "_job_statuses")  # since 0.35
+    if expects_loads or not preempted:
         return scheduler_output
     loading = {job.req_id for job in scheduler._current_batch_load_jobs.values()}
     output = copy(scheduler_output)  # the workers must still learn of each preemption
