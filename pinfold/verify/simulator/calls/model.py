@@ -26,6 +26,7 @@ class Fault(Enum):
     """What a fault may do to calls, until the cluster has recovered."""
 
     DELAY = "calls take time, and may time out"
+    FREEING = "a put waits until an evicted value of another layout is freed"
     ERRORS = "calls may fail"
     CUT = "a client cannot reach a node, so it may miss, and its put may write a key again"
     EXPIRY = "holds may end"
@@ -106,7 +107,7 @@ class CallModel:
     @property
     def is_reliable(self) -> bool:
         """Whether a call can fail only for a documented cause, or by its timeout."""
-        return set(self.faults) <= {Fault.DELAY, Fault.READ_ONLY}
+        return set(self.faults) <= {Fault.DELAY, Fault.FREEING, Fault.READ_ONLY}
 
     @property
     def may_lose_holds(self) -> bool:
@@ -177,7 +178,7 @@ class CallModel:
         entry = self.look_up(put.key)
         entry.checksums.add(put.value.checksum)
         if None in entry.values and len(entry.checksums) > 1:
-            self.faults.append(Fault.DELAY)
+            self.faults.append(Fault.FREEING)
 
     def on_puts(self, puts: Sequence[Put]) -> None:
         """Check puts that ran at the same time."""
@@ -240,7 +241,9 @@ class CallModel:
                 causes.append("LayoutMismatch")
             elif value and value != put.value:
                 causes.append("ManifestMismatch")
-        if len(self.entries[put.key].checksums) > 1 and put.options["timeout_ms"]:
+        # A node drops an order that a later one has overtaken, until its next inventory.
+        may_time_out = put.options["timeout_ms"] or Fault.DELAY in self.faults
+        if len(self.entries[put.key].checksums) > 1 and may_time_out:
             causes.append("Leaving")
         if put.options.get("copies", 1) > len(NODES):
             causes.append("NodeNotReady")
