@@ -227,10 +227,22 @@ class Operators(Callers):
         """CALL-8: while any node is in service, new prompts that fill half a memory all hit."""
         in_service = self.list_nodes_in_service()
         is_promised = bool(in_service) and not any(map(self.has_hidden_fault, in_service))
+        is_promised &= not any(map(self._keeps_parents_for_drain, in_service))
         count = MEMORY_SLOTS // 2 // PROMPT_CHUNKS
         prompts = [self.ask_question(client, self.make_document(TENANT)) for _ in range(count)]
         hits = sum(self.load(client, prompt) == PROMPT_CHUNKS for prompt in prompts)
         require(hits == count or not is_promised, "CALL-8", f"{hits} of {count} new prompts hit")
+
+    def _keeps_parents_for_drain(self, name: str) -> bool:
+        """Return whether a node with a failed disk has parents of chunks that await their move.
+
+        The drain waits for that disk, and a chunk with children is evicted after all new prompts.
+        """
+        if not self.cluster.running[name].storage.has_met_fault:
+            return False
+        sources = self.cluster.running.keys() & self.draining
+        parents = {each.spec.parent for node in sources for each in self.cluster.list_stored(node)}
+        return not parents.isdisjoint(self._list_chunks([name]))
 
     def has_hidden_fault(self, name: str) -> bool:
         """Return whether a node's disk has failed, but no I/O has shown that yet."""
