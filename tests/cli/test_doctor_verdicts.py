@@ -9,7 +9,7 @@ from attrs import evolve
 from pinfold.cli.doctor import backups, cluster, etcd, metadata, tiers
 from pinfold.cli.doctor.cluster import DialedPorts, ProbedStandby, ReportedCell, UnansweredQuery
 from pinfold.cli.doctor.data_path import ProbedPath, judge_data_path
-from pinfold.cli.doctor.findings import ProbeFailure
+from pinfold.cli.doctor.findings import Finding, ProbeFailure
 from pinfold.cli.doctor.folders import FolderSpace
 from pinfold.cli.doctor.host import (
     ProbedHost,
@@ -261,3 +261,9 @@ def test_open_etcd_fails_only_without_the_operators_consent(is_open, is_refused,
 def test_bucket_that_keeps_purged_data_gets_a_warning(leftovers, verdict):
     bucket = tiers.ProbedBucket("s3://a", None, leftovers)
     assert tiers.judge_shared_store("cold", bucket).verdict == verdict
+
+
+@pytest.mark.parametrize(("groups", "text"), [(0, "0 groups"), (None, "in-memory metadata")])
+def test_store_is_described_by_its_records(groups, text):
+    (finding,) = metadata.judge_metadata(metadata.ProbedMetadata(evolve(STORE, groups=groups)))
+    assert finding == Finding("store", "ok", f"data has store id, term 2, {text}")

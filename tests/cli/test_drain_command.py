@@ -234,3 +234,23 @@ def test_stall_also_limits_the_command(directory, drain):
     directory.script[Drain] = ["DeadlineReached"]
     drain("n1 --wait --stall=10s", code=4)
     assert directory.now_ms == 10_000
+
+
+@pytest.mark.parametrize(
+    ("status", "is_store"),
+    [
+        (make_report(make_line("n1", alive=False, store=True)), True),
+        (make_report(DOWN, make_line("s", store=True)), False),
+        ("Forbidden", False),
+    ],
+)
+def test_only_a_forgotten_store_leaves_objects_to_delete(directory, drain, status, is_store):
+    directory.script[Status] = [status]
+    assert ("objects remain" in drain("n1 --forget").out) is is_store
+    assert ("objects remain" in drain("n1 --forget --json").data.get("next", "")) is is_store
+
+
+def test_nothing_is_forgotten_if_the_status_query_fails(directory, drain):
+    directory.script[Status] = ["Overloaded"]
+    assert "Overloaded" in drain("n1 --forget", code=1).err
+    assert directory.list_requests(Drain) == []

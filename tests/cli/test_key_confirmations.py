@@ -1,6 +1,7 @@
 """What the key commands conclude from the responses of stand-in servers, in virtual time."""
 
 import errno
+import json
 import os
 import shutil
 import sys
@@ -13,7 +14,8 @@ from attrs import evolve
 from pinfold.cli import allowlists, revocation
 from pinfold.core.answers import NodeLine, StatusReport
 from pinfold.loops.roles import MAPPED_PREFIX, TRUSTED_PREFIX, VERSION_COUNTER, Roles
-from pinfold.processes import probe
+from pinfold.processes import handshakes, probe
+from pinfold.settings.cells import format_cells
 from pinfold.settings.keys import make_key, read_allowlist, read_key, read_revoked_keys
 from pinfold.transport.keys import Allowlist, strip_public_key
 from tests.support.live_folders import read_files
@@ -21,6 +23,7 @@ from tests.support.processes import make_cli_runner
 
 FIRST, SECOND = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 ALLOWED = Path("site/allowed")
+CELLS = Path("site/cells")
 CONFIG = "--config=site/pinfold.toml"
 REMOVE = "keys", "remove", "client:chat"
 ADD = "keys", "add", "A" * 43, "--role=admin"
@@ -306,3 +309,88 @@ def test_stopped_cell_can_be_removed_while_it_is_listed_or_has_a_cluster_id(cli,
     assert "next: copy cells and pinfold.toml" in cli(CONFIG, "remove-cell", "b").out
     assert "unknown cell" in cli(CONFIG, "remove-cell", "b", code=2).err
     assert "cell b removed" in cli(CONFIG, "remove-cell", "b", "--cluster=c1").out
+
+
+@two_cells
+def test_cell_without_nodes_in_the_sites_file_is_removed_without_an_edit(cli, servers, monkeypatch):
+    servers.closed = {SECOND}
+    monkeypatch.setitem(sys.modules, "tomlkit", None)
+    assert "cell b removed" in cli(CONFIG, "remove-cell", "b").out
+
+
+def test_site_warns_of_a_key_file_that_is_revoked(cli, servers):
+    cli(CONFIG, *REMOVE)
+    warning = json.loads(cli("site", "site", "--tenants=chat", "--json").err)["warning"]
+    assert "client-chat.key is revoked" in warning
+
+
+@pytest.mark.parametrize("is_by_role", [True, False])
+def test_key_that_only_a_directory_lists_is_revoked(cli, servers, is_by_role):
+    key = read_key(make_key(Path("elsewhere"), "client:other")).pair.public
+
+    def read_allowed():
+        return {} if key in read_revoked_keys(ALLOWED) else {key: "client:other"}
+
+    servers.make_roles = lambda _: Roles(
+        Allowlist(read_allowed), lambda: read_revoked_keys(ALLOWED)
+    )
+    servers.closed = {SECOND}
+    flags = f"--list={ALLOWED}", list_endpoints(FIRST, SECOND)
+    cli("keys", "remove", "client:other" if is_by_role else key, *flags)
+    assert read_revoked_keys(ALLOWED) == {key: "client:other" if is_by_role else "unknown"}
+
+
+@pytest.mark.parametrize("obstacle", ["closed port", "no key"])
+def test_stopped_or_unauthenticated_directory_is_not_asked_for_keys(cli, servers, obstacle):
+    servers.closed = {FIRST} if obstacle == "closed port" else set()
+    endpoints = f"--endpoints={FIRST}" if obstacle == "no key" else list_endpoints(FIRST)
+    result = cli("keys", "remove", "client:other", f"--list={ALLOWED}", endpoints, code=1)
+    assert "is not on the allowlist" in result.err
+    assert servers.asked == []
+
+
+@pytest.fixture
+def rotation(cli, servers, monkeypatch):
+    """The directories' `old` and `new` keys, and the addresses of those that are `running`."""
+    old = read_public("directory")
+    Path("site/directory.key").unlink()
+    cli("site", "site")
+    rotation = SimpleNamespace(old=old, new=read_public("directory"), running=[])
+
+    def fetch_directory_welcomes(addresses, _timeout_ms, _key):
+        return {each: None for each in addresses if each in rotation.running}
+
+    monkeypatch.setattr(handshakes, "fetch_directory_welcomes", fetch_directory_welcomes)
+    return rotation
+
+
+def test_old_key_stays_in_the_cell_list_while_a_directory_runs_with_it(cli, servers, rotation):
+    addresses = [f"{at}#{key}" for key in (rotation.old, rotation.new) for at in (FIRST, SECOND)]
+    CELLS.write_text(format_cells({"a": addresses}))
+    rotation.running = addresses[:1]
+    servers.closed = {SECOND}
+    error = cli(CONFIG, "keys", "remove", rotation.old, code=1).err
+    assert f"directory {FIRST} still runs with the key" in error
+    assert rotation.old in CELLS.read_text()
+
+
+def test_old_key_is_retired_only_once_a_directory_shows_its_new_one(cli, servers, rotation):
+    command = CONFIG, "keys", "remove", rotation.old
+    assert "its directory does not answer" in cli(*command, code=1).err
+    rotation.running = [f"{FIRST}#{rotation.new}"]
+    servers.lines = [LINE]
+    counters = servers.make_roles("n1").collect_counters()
+    servers.node_counters["n1"] = counters | {TRUSTED_PREFIX + rotation.new: 1}
+    cli(*command)
+    assert rotation.old not in CELLS.read_text()
+
+
+def test_newest_key_of_any_cell_cannot_be_retired(cli, rotation):
+    keys = rotation.old, rotation.new
+    cells = {
+        "a": [f"{FIRST}#{key}" for key in keys],
+        "b": [f"{SECOND}#{key}" for key in reversed(keys)],
+    }
+    CELLS.write_text(format_cells(cells))
+    assert "newest key" in cli(CONFIG, "keys", "remove", rotation.old, code=2).err
+    assert read_revoked_keys(ALLOWED) == {}

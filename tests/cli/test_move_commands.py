@@ -104,3 +104,10 @@ def test_bucket_that_only_may_keep_data_is_named_without_a_failure(directory):
     directory.script[Await] = [make_awaited("purged", leftovers=(UNSEEN,))]
     printed = directory.run("evict", "--tenant=t").out
     assert printed.endswith("purged\nwarm: it may keep old versions\n")
+
+
+def test_purge_fails_while_a_removed_store_may_keep_data(directory):
+    removed = Leftover("old", "it has left", is_confirmed=True, has_left_settings=True)
+    directory.script[Await] = [make_awaited("purged", leftovers=(VERSIONS, removed))]
+    error = directory.run("evict", "--tenant=t", code=1).err
+    assert error.endswith("data may remain in the bucket of cold and in the removed store old\n")

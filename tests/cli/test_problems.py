@@ -125,3 +125,10 @@ def test_node_that_serves_anyone_is_named():
     samples = SAMPLES | {"node/main/n1": {f"process.{WITHOUT_KEYS}": 1}}
     problems = describe_problems(make_report(NODES), samples)
     assert problems == [f"main/n1: {WARNINGS[WITHOUT_KEYS]}"]
+
+
+@pytest.mark.parametrize("is_configured", [True, False])
+def test_store_is_a_problem_only_if_it_has_left_the_settings(is_configured):
+    store = evolve(NODE, node="cold", store=True, alive=is_configured, ready=is_configured)
+    problems = describe_problems(make_report([*NODES, store]), SAMPLES)
+    assert any("has left the settings" in each for each in problems) is not is_configured

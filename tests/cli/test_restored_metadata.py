@@ -76,3 +76,11 @@ def test_store_without_records_has_no_purges_to_keep(cli):
     create_store()
     assert cli(*REBUILD, "--json").data["has_kept_purges_and_limits"] is False
     assert cli(*REBUILD, "--json").data["has_kept_purges_and_limits"] is True
+
+
+@pytest.mark.parametrize("flags", [(), ("--free-newer",)])
+def test_restore_reports_whether_newer_data_will_be_deleted(cli, flags):
+    cli(*REBUILD)
+    cli("backup", "copy", "--data=data")
+    printed = cli("restore", "copy", "--data=data", *flags).out
+    assert ("all other data on nodes and shared stores will be deleted" in printed) is bool(flags)

@@ -227,3 +227,10 @@ def test_top_drops_a_result_that_arrives_during_shutdown(fails):
     asyncio.run(open_and_close())
     assert widgets_removed.is_set()
     assert shown == []
+
+
+def test_headline_of_an_idle_cluster_names_no_bottleneck():
+    async def check_screen(app, _pilot):
+        assert str(app.query_one("#now", Label).content).endswith(" holds")
+
+    run_top(lambda: evolve(make_summary(), slowest=None), check_screen)

@@ -29,6 +29,7 @@ from tests.support.client_harness import (
 )
 from tests.support.client_step import (
     GROUP,
+    OTHER_NODE,
     UNPIN,
     add_call,
     add_hold,
@@ -273,3 +274,19 @@ def test_temporarily_refused_replica_is_requested_again(reason) -> None:
     assert (record.sleep_until, record.put_off, record.attempt) == (1_500, put_off, 0)
     get.resume_get(ctx, record)
     assert (record.step, record.sleep_until) == ("seek", 0)
+
+
+def test_read_of_a_stored_run_fails_at_once_if_no_node_can_load_it() -> None:
+    """The load that has started the read then retries each chunk."""
+    ctx = make_context()
+    complete(ctx, add_call(ctx, GET, step="seek", positions=(0, 1)), STORE_ROUTE)
+    assert (list_replies(ctx), list_queued_commands(ctx)) == ([failed("StaleCopy")], [])
+
+
+def test_unreachable_relay_counts_as_a_failed_load() -> None:
+    ctx = make_context()
+    ctx.state.unreachable = frozenset([OTHER_NODE])
+    record = add_call(ctx, GET, step="load", route=STORE_ROUTE)
+    complete(ctx, record, evolve(make_awaited("relayed"), relay=OTHER_NODE))
+    assert (record.step, record.attempt) == ("seek", 1)
+    assert OTHER_NODE not in dict(list_sends(ctx))

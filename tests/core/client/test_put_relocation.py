@@ -7,15 +7,21 @@ from pinfold.core.client import relocation
 from pinfold.core.client.rpc import Completion
 from pinfold.core.commands import Evict
 from pinfold.core.errors import Refusal
+from pinfold.core.ids import CopyId
+from tests.support.client_harness import DIRECTORY
 from tests.support.client_step import (
     GROUP,
     PUT,
     ROUTE,
     add_call,
     list_queued_commands,
+    list_sends,
+    make_await,
     make_awaited,
     make_context,
 )
+
+REPLICA = CopyId(0, 8, 0)
 
 
 def advance(answer):
@@ -39,3 +45,15 @@ def test_put_gives_up_relocating_only_if_the_group_must_be_kept(reason, gives_up
     _, record, creates = advance(answers.Refused(Refusal(reason), 7))
     assert (creates, record.waits >= relocation.TRIES_MAX) == (gives_up, gives_up)
     assert (record.step == "pause") is not gives_up
+
+
+@pytest.mark.parametrize(
+    "answer", [answers.ReplicaAccepted(GROUP, REPLICA, 7), make_awaited("timeout")]
+)
+def test_put_polls_until_its_replica_is_readable(answer):
+    ctx = make_context()
+    record = add_call(ctx, PUT, step="relocate", route=ROUTE)
+    poll = make_await("readable", REPLICA)
+    completion = Completion("c", "relocate", answer, message=poll)
+    assert not relocation.advance_relocation(ctx, record, completion)
+    assert list_sends(ctx) == [(DIRECTORY, poll)]

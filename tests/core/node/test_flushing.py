@@ -1,13 +1,22 @@
 """The flush of copies from memory to disk when a node stops."""
 
 import pytest
+from attrs import evolve
 
 from pinfold.core import events, orders, requests
 from pinfold.core.effects import CloneInstance, Ready, ReleaseInstance
 from pinfold.core.ids import NOT_COUNTED, Reason, Tier
 from pinfold.core.node import flushing, tiering
 from pinfold.core.node.flushing import is_flush_complete, list_memory_only_copies
-from pinfold.core.node.state import LocalMove, MovePurpose, OpKind, Stage, StorageOp, TierRoom
+from pinfold.core.node.state import (
+    LocalMove,
+    MovePurpose,
+    OpKind,
+    ReleaseRetry,
+    Stage,
+    StorageOp,
+    TierRoom,
+)
 from pinfold.core.reports import NO_SPACE_REQUEST, Condition, Heartbeat
 from tests.support.bare_node import (
     C1,
@@ -401,3 +410,26 @@ def test_unregistered_node_does_not_wait_for_space():
     ctx.state.flush_queue = [C1]
     tiering.rebalance_tiers(ctx)
     assert (ctx.state.eviction_request, is_flush_complete(ctx.state)) == (NO_SPACE_REQUEST, True)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_registered", "can_flush"),
+    [
+        ({}, True, False),
+        ({"may_request_eviction": True}, True, True),
+        ({"may_request_eviction": True}, False, False),
+        ({"may_request_eviction": True, "lost_tiers": (SSD,)}, True, False),
+        ({"unwritable_tiers": (SSD,)}, False, True),
+        ({"release_retries": {(C3, SSD): ReleaseRetry(NOW, 1)}}, False, True),
+        ({"release_retries": {(C3, DRAM): ReleaseRetry(NOW, 1)}}, False, False),
+    ],
+)
+def test_full_disk_can_take_more_only_after_an_eviction_or_a_recovery(
+    changes, is_registered, can_flush
+) -> None:
+    ctx = make_context(ssd=3)
+    add_copy(ctx, C1, SSD)
+    add_copy(ctx, C2, DRAM)
+    ctx.state = evolve(ctx.state, **{"may_request_eviction": False} | changes)
+    change_link(ctx, registered=is_registered)
+    assert flushing.can_flush_more(ctx) is can_flush

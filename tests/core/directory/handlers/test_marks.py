@@ -10,6 +10,7 @@ from attrs import evolve
 
 from pinfold.core import orders
 from pinfold.core.directory.state import SELF_KEY, Mark
+from pinfold.core.effects import MARKS
 from pinfold.core.ids import Peer, Tier
 from pinfold.core.reports import Register, TierFill
 from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness
@@ -70,3 +71,17 @@ def test_cluster_id_never_changes(world: DirectoryHarness) -> None:
     world.cluster = "c2"
     world.restart()
     assert world.state.cluster == "c1"
+
+
+def test_mark_of_an_earlier_release_is_recorded_as_a_stores_once(world: DirectoryHarness) -> None:
+    world.state.marks[STORE] = Mark("c1")
+    world.store.commit([(MARKS, STORE, Mark("c1"))])
+    written = []
+    for name in N1, N2:
+        ready = world.step(
+            Register(name, "b1", Peer(f"node/{name}"), 8, DISK, (STORE,), cluster="c1")
+        )
+        written.append(
+            [mark for table, key, mark in ready.persist if (table, key) == (MARKS, STORE)]
+        )
+    assert written == [[Mark("c1", is_store=True)], []]

@@ -2,12 +2,14 @@
 
 import pytest
 
-from pinfold.core.commands import Purge
+from pinfold.core.commands import Evict, Purge
 from pinfold.core.directory.handlers import purging
 from pinfold.core.directory.state import SELF_KEY, Mark, NodeLink, Restored, StoreSpec
 from pinfold.core.ids import NodeName
+from pinfold.core.reports import Part, Symptom
 from tests.support.bare_directory import add_node, make_context
 from tests.support.directory_harness import N1, N2, STORE
+from tests.support.staged_directory import StagedDirectory
 
 S2 = NodeName("s2")
 
@@ -85,3 +87,32 @@ def test_count_is_incomplete_while_any_node_has_copies_to_adopt(reported, is_com
     ctx.state.restored = dict.fromkeys((SELF_KEY, *reported), Restored(1))
     name = start_purge(ctx)
     assert ctx.state.purger.purge_counts[name].is_complete is is_complete
+
+
+def test_purge_names_a_removed_store_that_was_not_listed_since_a_restore():
+    ctx = make_directory()
+    ctx.state.marks[STORE] = Mark("c", is_store=True)
+    ctx.state.restored = dict.fromkeys((SELF_KEY, N1, N2), Restored(1))
+    assert not is_complete_after_passes(ctx, start_purge(ctx))
+    assert purging.describe_purge_blocker(ctx).startswith("the shared store s1, which has left")
+
+
+def test_purge_names_the_listing_that_the_latest_purge_needs():
+    ctx = make_directory(STORE)
+    assert not is_complete_after_passes(ctx, start_purge(ctx))
+    report_clean_scan(ctx, STORE)
+    later = start_purge(ctx, "u")
+    ctx.state.purger.emptied_at[later] = ctx.revision
+    assert purging.describe_purge_blocker(ctx) == "a complete listing of s1"
+
+
+@pytest.mark.parametrize(("failing", "hint"), [(STORE, " (n1: it fails)"), (S2, "")])
+def test_purge_names_only_the_failure_of_a_store_that_has_yet_to_delete(failing, hint):
+    world = StagedDirectory(N1, stores=10)
+    world.add("a")
+    world.move_and_commit("a", STORE)
+    world.execute(Evict(world.ids["a"]))
+    ctx = world.context()
+    report_clean_scan(ctx, STORE)
+    world.change_link(N1, symptoms=(Symptom(Part.STORE, failing, "it fails"),))
+    assert purging.describe_purge_blocker(ctx).endswith(f"nodes and stores to delete{hint}")

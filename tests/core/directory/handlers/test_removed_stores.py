@@ -4,8 +4,11 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import commands
+from pinfold.core.directory.records import absence
+from pinfold.core.directory.state import SELF_KEY, Mark, Restored, StoreSpec
 from tests.core.directory.handlers.test_purging import await_purge, start_purge
-from tests.support.directory_harness import CLIENT, N1, STORE, DirectoryHarness
+from tests.support.bare_directory import add_node, make_context
+from tests.support.directory_harness import CLIENT, N1, N2, STORE, DirectoryHarness
 
 FORGET = commands.Drain(STORE, forget=True)
 
@@ -62,3 +65,19 @@ def test_removed_store_without_records_is_named_until_it_is_forgotten(is_forgott
     assert (result.outcome, result.skipped_disks) == ("purged", ())
     assert named == ([] if is_forgotten else [(STORE, True, True)])
     assert list_stores(world) == ([] if is_forgotten else [(STORE, False, 0)])
+
+
+def test_store_in_the_settings_is_not_listed_as_removed():
+    world = DirectoryHarness(N1, stores=10)
+    world.put("A")
+    world.move_and_commit("A", STORE)
+    assert list_stores(world) == [(STORE, True, 1)]
+
+
+@pytest.mark.parametrize("known_from", ["settings", "node"])
+def test_store_with_a_mark_of_an_earlier_release_is_not_taken_for_a_node(known_from):
+    ctx = make_context(stores=(StoreSpec(STORE, 1),) if known_from == "settings" else ())
+    add_node(ctx, N1, stores=(STORE,) if known_from == "node" else ())
+    ctx.state.marks = {STORE: Mark("c"), N2: Mark("c")}
+    ctx.state.restored = {SELF_KEY: Restored(1)}
+    assert absence.list_missing_nodes(ctx) == absence.list_unseen_disks(ctx) == (N2,)

@@ -326,3 +326,29 @@ def test_waiting_drain_continues_once_one_of_its_moves_ends():
     world = start_waiting_drain_of_promised_copies()
     world.report_copy_done(world.get_group("single").target)
     assert draining.has_drain_work(world.state, world.config, world.state.nodes[N1])
+
+
+@pytest.mark.parametrize(("want", "resumes"), [("drained", True), ("gone", False)])
+def test_only_the_time_limit_of_a_wait_for_a_drain_resumes_it(want, resumes):
+    world = start_waiting_drain_of_promised_copies()
+    group = world.get_group("a").id
+    world.step(commands.Await(CLIENT, "w", want, group, node=N1, timeout_ms=500, left_ms=1_000))
+    assert draining.has_drain_work(world.state, world.config, world.state.nodes[N1]) is resumes
+
+
+class PartitionedCell(CellWithStore):
+    """n1 reaches neither the store nor n2."""
+
+    def send_heartbeat(self, name, **more):
+        self.faulty_node = name
+        self.fault = STORE_FAILS if name == N1 else CUT_OFF
+        return super().send_heartbeat(name, **more)
+
+
+def test_drain_that_reaches_neither_store_nor_node_keeps_its_groups_after_the_limit():
+    cell = PartitionedCell(STORE_FAILS, slots=100)
+    cell.renew_leases()
+    cell.drain(500)
+    fail_moves_for(cell, 2 * LIMIT_MS)
+    assert len(cell.state.copies_at[N1]) == 2
+    assert cell.ask(timeout_ms=0).missing_nodes == (STORE, N2)
