@@ -6,15 +6,16 @@ Each test runs the iterations itself, on a virtual clock.
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from pinfold.backends.base import StoreFenced
+from pinfold.backends.base import StoreFenced, StoreUncertain
 from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core import commands, reports
-from pinfold.core.directory.state import RECORD_TYPES, Hold
+from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig, Hold
 from pinfold.core.driver import Driver
-from pinfold.core.effects import HOLDS, Ready
+from pinfold.core.effects import HOLDS, TENANTS, Ready
 from pinfold.core.ids import (
     NO_COPY,
     GroupId,
@@ -27,12 +28,18 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
+from pinfold.core.limits import TenantLimits
+from pinfold.loops.broken_links import CutOffReport, list_broken_links
 from pinfold.loops.directory.loop import RESTART_PAUSE_MS, ClusterIdentity, DirectoryLoop
 from pinfold.loops.logs import make_log
+from pinfold.loops.refused_clients import list_refused_clients
 from pinfold.loops.roles import ALLOWED_PREFIX, MATCHES_COUNTER, Roles
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
 from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
+from tests.core.directory.handlers.test_runs import put_run
+from tests.support import directory_harness
+from tests.support.directory_harness import N1, group_id_of
 
 A = Peer("client/a")
 NODE = Peer("tcp://127.0.0.1:9")
@@ -249,3 +256,100 @@ def test_heartbeat_counts_its_reads_as_groups_and_chunks() -> None:
     heartbeat = reports.Heartbeat(NodeName("n"), 1, 1, 1, reads=((NO_COPY, 2),), chunks_read=7)
     stats.observe_state_machine_step(heartbeat, Ready(), 0)
     assert (stats.counts["hits"], stats.counts["chunk_hits"]) == (2, 7)
+
+
+def start_directory(store: MemoryStore, **identity: Any) -> DirectoryHarness:
+    harness = DirectoryHarness()
+    harness.store = store
+    harness.loop = DirectoryLoop(
+        DirectoryConfig(),
+        harness,
+        harness,
+        harness.reopen_store,
+        harness.loop.log,
+        identity=ClusterIdentity(**identity),
+    )
+    harness.loop.start(store)
+    return harness
+
+
+def test_revisions_start_at_the_floor() -> None:
+    harness = start_directory(MemoryStore(RECORD_TYPES), floor=lambda: 2**40)
+    assert harness.loop.machine.state.meta.revision >= 2**40
+
+
+def test_only_the_first_term_of_a_store_takes_the_sites_limits() -> None:
+    limits = TenantLimits("t", write_bytes_per_s=1)
+    harness = start_directory(MemoryStore(RECORD_TYPES), fetch_limits=lambda: [limits])
+    assert harness.loop.machine.state.tenants == harness.store.load()[TENANTS] == {"t": limits}
+    change = commands.Command(A, SessionId(1), 1, 1, commands.SetLimits("t", write_bytes_per_s=2))
+    harness.run_iteration(OPEN_SESSION, (A, change))
+
+    harness.store.inject(Fault.UNKNOWN_LOST)
+    harness.run_iteration((A, commands.OpenSession(A, "other")))
+
+    assert harness.loop.machine.state.meta.term == 2
+    assert harness.store.load()[TENANTS]["t"].write_bytes_per_s == 2
+
+
+def test_superseded_directory_answers_no_query() -> None:
+    harness = DirectoryHarness()
+    harness.store.rival().fence(9)
+    with pytest.raises(StoreFenced):
+        harness.query_status()
+    assert harness.sent == []
+
+
+def test_directory_that_is_superseded_while_it_loads_claims_no_term(monkeypatch) -> None:
+    store = MemoryStore(RECORD_TYPES)
+    tables = store.load()
+    monkeypatch.setattr(store, "load", lambda: store.rival().fence(9) or tables)
+    with pytest.raises(StoreFenced, match="superseding"):
+        start_directory(store)
+    assert store.term == 9
+
+
+def test_store_is_not_loaded_after_a_claim_with_an_unknown_outcome(monkeypatch) -> None:
+    store = MemoryStore(RECORD_TYPES)
+    error = StoreUncertain("no response")
+    error.definite = False
+    monkeypatch.setattr(store, "fence", Mock(side_effect=error))
+    monkeypatch.setattr(store, "load", lambda: pytest.fail("the predecessor may still commit"))
+    with pytest.raises(StoreUncertain):
+        start_directory(store)
+
+
+def test_status_lists_a_refused_client() -> None:
+    harness = DirectoryHarness()
+    harness.problems = [Problem(A, "UnknownKey", "why")]
+    assert list_refused_clients(dict(harness.query_status().counters)) == [(0, "client/a: why")]
+
+
+def test_link_that_a_client_reports_is_hidden_from_other_tenants() -> None:
+    roles = {"n" * 43: "node:n", "a" * 43: "client:a", "b" * 43: "client:b", "c" * 43: "admin"}
+    node = Peer(f"{NODE}#{'n' * 43}")
+    peers = [Peer(f"client/{name}#{name * 43}") for name in "abc"]
+    harness = DirectoryHarness(Roles(Allowlist(lambda: roles)))
+    harness.run_iteration((node, reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")))
+    harness.run_iteration((peers[0], CutOffReport(peers[0], (node,)).encode()))
+    seen = []
+    for peer in peers:
+        harness.run_iteration((peer, commands.Status(peer, "s")))
+        seen.append(list_broken_links(dict(harness.sent[-1].answer.counters)))
+    assert seen == [["client a <-> node n"], [], ["client a <-> node n"]]
+
+
+@pytest.mark.parametrize(("named", "correction"), [("ABCDEF", ()), ("AF", (4, 4, 0))])
+def test_hit_estimate_sees_the_whole_chain_of_a_lookup(named, correction) -> None:
+    """Half of the node's capacity is too small for the chain, so that size has an estimate."""
+    world = directory_harness.DirectoryHarness(N1, capacity=8)
+    world.run_slots = {N1: 6}
+    world.send_inventory(N1)
+    put_run(world, "ABCDEF")
+    harness = start_directory(world.store.rival())
+    groups = tuple(map(group_id_of, named))
+    harness.run_iteration(
+        (A, commands.Locate(A, "t", groups, chain=True, correction=correction, by_run=True))
+    )
+    counters = dict(harness.query_status().counters)
+    assert [counters[f"process.estimate_{name}.0.5"] for name in ("chunks", "misses")] == [6, 6]

@@ -8,10 +8,17 @@ import pytest
 from attrs import evolve
 
 from pinfold.backends.tiers.tierset import ProbeWrite, get_copy_id_for_completion
-from pinfold.core import events
-from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, Ready, ReleaseInstance
+from pinfold.core import events, orders
+from pinfold.core.effects import (
+    CloneInstance,
+    Instance,
+    LoadBlocks,
+    Ready,
+    ReleaseInstance,
+    StoreBlocks,
+)
 from pinfold.core.ids import CopyId, Reason, Tier
-from pinfold.core.node.state import OpKind, StorageOp, TierRoom
+from pinfold.core.node.state import LocalMove, OpKind, StorageOp, TierRoom
 from pinfold.core.reports import Heartbeat
 from pinfold.core.requests import NodeRefused, Write
 from pinfold.loops.logs import Log
@@ -354,3 +361,97 @@ def test_failed_deletion_says_nothing_about_the_disks_space():
     detector = start_io(StoppingNode(NEVER), ReleaseInstance(1, FILE))
     detector.observe_state_machine_step(events.WorkFailed(1, COPY, Reason.NO_SPACE), Ready(), 0)
     assert not detector.writes.is_disk_full
+
+
+def test_full_store_says_nothing_about_the_disks_space():
+    stored = Instance(COPY, Tier.REMOTE_SSD, (), STORE)
+    detector = start_io(StoppingNode(NEVER), StoreBlocks(1, stored, make_spec("a"), (), ()))
+    detector.observe_state_machine_step(events.WorkFailed(1, COPY, Reason.NO_SPACE), Ready(), 0)
+    assert not detector.writes.is_disk_full
+
+
+@pytest.mark.parametrize(("options", "level"), [({}, "error"), ({"ephemeral": True}, "warning")])
+def test_only_an_unexpected_loss_is_logged_as_an_error(options, level):
+    node = StoppingNode(NEVER, **options)
+    node.run_until()
+    assert f"{level} node: groups not flushed" in " ".join(node.log.getvalue().split())
+
+
+def test_hung_disk_fails_no_stop_whose_groups_were_deleted_meanwhile():
+    node = StoppingNode(NEVER)
+    node.run_until(1_000)
+    for number in range(1, GROUPS + 1):
+        free = orders.Free(CopyId(0, number, 0))
+        node.loop.step(orders.Order(0, 1, 1, node.harness.order_number + number, free))
+    assert (node.run_until(), node.loop.stop_result.lost_groups) == (0, 0)
+
+
+def test_full_disk_that_hangs_fails_the_stop():
+    node = make_node_with_a_fault("space", bool)
+    node.run_until(1_000)
+    node.disk.poll = list
+    assert node.run_until() == 1
+
+
+def test_disk_that_failed_long_before_is_used_if_it_recovers_while_the_node_is_needed():
+    node = make_node_with_a_fault("everything", lambda node: node.now_ms < 22_000)
+    node.stop_reason = ""
+    node.loop._detector.writes.note_refusal("", "read-only")
+    node.loop.is_still_needed = lambda: node.now_ms < 30_000
+    node.run_until(21_000)
+    node.stop_reason = "SIGTERM"
+    assert (node.run_until(), len(node.written)) == (0, GROUPS)
+
+
+def test_outage_of_the_disk_ends_with_its_recovery():
+    writes = start_io(StoppingNode(NEVER), ReleaseInstance(1, FILE)).writes
+    outages_ms = []
+    for is_writable in (False, True):
+        change = events.WritabilityChanged(Tier.SSD, is_writable=is_writable)
+        writes.observe_state_machine_step(change, Ready(), 1_000)
+        outages_ms.append(writes.measure_disk_outage_ms(5_000))
+    assert outages_ms == [4_000, 0]
+
+
+def test_retries_of_a_flush_wait_for_no_heartbeat():
+    node = make_node_with_a_fault("everything", lambda node: node.now_ms < 1_500)
+    machine = node.harness.node
+    machine.config = evolve(machine.config, heartbeat_ms=60_000)
+    node.run_until(1_400)
+    for _ in range(50):
+        if node.written:
+            break
+        assert node.loop.next_wakeup_ms <= node.now_ms + RETRY_MS
+        node.loop.run_once()
+    assert len(node.written) == GROUPS
+
+
+def test_retry_of_a_flush_starts_its_writes_in_the_same_iteration():
+    node = make_node_with_a_fault("space", lambda node: node.now_ms < 1_000)
+    written_ms = []
+    retried_ms = []
+    step = node.loop.step
+
+    def record(event):
+        if isinstance(event, events.FlushRetryDue):
+            retried_ms.append(node.now_ms)
+        if isinstance(event, events.InstanceCloned):
+            written_ms.append(node.now_ms)
+        step(event)
+
+    node.loop.step = record
+    node.run_until()
+    assert written_ms[0] in retried_ms
+
+
+@pytest.mark.parametrize("is_promotion", [False, True])
+def test_copy_that_is_not_written_to_the_disk_prolongs_no_retries(is_promotion):
+    node = make_node_with_a_fault("space", bool)
+    node.run_until(10_000)
+    moves = node.harness.node.state.moves
+    if is_promotion:
+        moves[COPY] = LocalMove(COPY, Tier.SSD, Tier.DRAM)
+    node.loop.step(events.InstanceCloned(NEVER, COPY, b""))
+    moves.pop(COPY, None)
+    node.run_until()
+    assert node.now_ms <= 21_000

@@ -46,3 +46,12 @@ def test_version_mismatch_fails_calls_only_before_the_first_contact():
     assert reject(rejections, "leader", "BadBytes") is None
     assert reject(rejections, "leader", "WrongVersion", has_reached_directory=True) is None
     assert reject(rejections, "leader", "WrongVersion").reason == "Unreachable"
+
+
+def test_rejection_counts_only_until_the_next_message_or_failure_of_the_calls():
+    rejections = Rejections(DIRECTORIES)
+    reject(rejections, "leader", "UnknownKey")
+    rejections.on_message("leader")
+    assert reject(rejections, "standby", "UnknownKey") is None
+    assert reject(rejections, "leader", "UnknownKey") is not None
+    assert reject(rejections, "leader", "UnknownKey") is None

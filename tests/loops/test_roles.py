@@ -8,7 +8,15 @@ from attrs import make_class
 from pinfold.core import commands, reports, requests
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import CopyId, NodeName, Peer, SessionId
-from pinfold.loops.roles import FORBIDDEN, UNKNOWN_COPY, Roles, make_version_counter, parse_role
+from pinfold.loops.roles import (
+    FORBIDDEN,
+    TRUSTED_PREFIX,
+    UNKNOWN_COPY,
+    VERSION_COUNTER,
+    Roles,
+    make_version_counter,
+    parse_role,
+)
 from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
 
 ROLES = ("node:n1", "client:a", "admin")
@@ -134,3 +142,8 @@ def test_node_role_may_not_ask_another_node_for_its_status(roles: Roles) -> None
 
 def test_version_counter_is_the_start_of_the_hash_or_zero() -> None:
     assert [make_version_counter(each) for each in ("", "00000000001fff")] == [0, 0x1F]
+
+
+def test_counters_name_only_the_directory_keys_that_a_server_obeys() -> None:
+    counters = Roles(Allowlist(lambda: {"d": "directory", "a": "admin"})).collect_counters()
+    assert counters.keys() == {VERSION_COUNTER, f"{TRUSTED_PREFIX}d"}

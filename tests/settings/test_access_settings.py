@@ -78,3 +78,27 @@ def test_allowlist_ignores_a_revoked_key_that_is_listed_again(tmp_path):
     file.write_text(f"{file.read_text()}{key} admin\n")
     loader = AllowlistFile(file)
     assert (loader(), loader(), loader.revoked) == (SECOND, None, FIRST)
+
+
+@pytest.mark.parametrize("name", ["keys.file", "etcd.user", "etcd.prefix"])
+def test_etcd_must_be_closed_for_access_keys_or_a_login(name):
+    assert etcd.expects_closed_etcd(load({name: "x"}).settings) is (name != "etcd.prefix")
+
+
+@pytest.mark.parametrize(
+    ("scheme", "values", "expected"),
+    [
+        ("", {}, "http://a:1"),
+        ("HTTPS://", {}, "https://a:1"),
+        ("", {"etcd.ca_file": "ca"}, "https://a:1"),
+        ("", {"etcd.cert_file": "cert", "etcd.key_file": "key"}, "https://a:1"),
+    ],
+)
+def test_anonymous_write_uses_tls_if_the_directory_does(monkeypatch, scheme, values, expected):
+    pytest.importorskip("grpc", reason="needs grpcio")
+    monkeypatch.setattr(etcd, "connect_etcd", lambda settings: settings.etcd)
+    monkeypatch.setattr(
+        "pinfold.backends.metadata.etcd_anonymous.try_anonymous_write", lambda client, _: client
+    )
+    used = etcd.ask_for_anonymous_write(load(values).settings, f"{scheme}a:1")
+    assert (used.endpoints, used.cert_file) == ((expected,), "")

@@ -121,3 +121,8 @@ def test_short_soak_still_injects_each_fault(monkeypatch):
 
 def test_soak_of_only_kills_kills_until_its_end(monkeypatch):
     assert list_faults(monkeypatch, ["kill"], 30) == ["kill"] * 30
+
+
+def test_growth_within_the_limit_is_logged(monkeypatch, capsys):
+    find_problems(monkeypatch, (30, HEALTHY["level"]))
+    assert "n1 gained 0.0 MiB in 20 minutes" in capsys.readouterr().out
