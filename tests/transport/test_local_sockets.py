@@ -16,6 +16,7 @@ from pinfold.transport.keys import public_key_of
 from pinfold.transport.local_sockets import SocketFile, describe_own_socket
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
+    ONE_GREETING,
     make_guard_released_response,
     make_node_stat_request,
     poll_until,
@@ -223,3 +224,16 @@ def test_socket_path_does_not_lead_through_another_folder(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path / "work")
     with closing(SocketFile(Path("../link/sockets"))) as file:
         assert Path(file.description.name).parent == tmp_path / "link" / "sockets"
+
+
+@on_one_host
+@pytest.mark.usefixtures("quick_checks")
+def test_peer_learns_of_a_new_socket_file_without_another_greeting(wires, tmp_path):
+    server = wires(ServerWire)
+    client = wires(ClientWire, "client/a", limits=ONE_GREETING)
+    old = server.listen_in_folder(tmp_path / "sockets")
+    exchange_messages(client, server)
+    link = client.find_link(server.address)
+    Path(old).unlink()
+    poll_until(client, server, until=lambda _: link.local_socket.name != old)
+    assert server.counters.greetings == 1

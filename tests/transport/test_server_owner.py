@@ -7,17 +7,20 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
 
+import attrs
 import pytest
 
 from pinfold.transport import server_owner, tcp_owners
-from pinfold.transport.base import UnknownKey
+from pinfold.transport.base import Problem, UnknownKey
+from pinfold.transport.keys import Allowlist
 from pinfold.transport.links import LinkState
-from pinfold.transport.server_owner import ServerOwnerRule
-from pinfold.transport.sockets import Dealer
+from pinfold.transport.server_owner import DISTRUSTED, ServerOwnerRule
+from pinfold.transport.sockets import Dealer, generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.kube import needs_programs
 from tests.support.other_user import NEEDS_ROOT, OTHER_USER, act_as
-from tests.support.zmq_harness import poll_until
+from tests.support.waiting import wait_until
+from tests.support.zmq_harness import LONG_TIMEOUTS, ONE_GREETING, poll_until
 
 REMOTE_SERVER = f"""
 import ctypes, os, socket, subprocess
@@ -193,3 +196,78 @@ def test_closed_client_keeps_no_descriptor():
         table = client._owner_rule._table
     assert client._owner_rule._table is None
     assert not isinstance(table, tcp_owners.SockDiag) or table._netlink.fileno() == -1
+
+
+def refuse(*_):
+    raise UnknownKey("the server belongs to another user")
+
+
+def is_up(wire, server):
+    return wire.find_link(server.address).state is LinkState.UP
+
+
+def test_owner_that_sock_diag_names_needs_no_further_check(stack, monkeypatch):
+    client, _ = connect_to_server_of(stack, os.geteuid())
+    rule = make_rule(stack)
+    monkeypatch.setattr(server_owner, "ProcNet", lambda: pytest.fail("/proc is slow to read"))
+    monkeypatch.setattr(server_owner, "has_hung_up", lambda _: True)
+    rule.check_server(client)
+
+
+def test_refused_server_is_unreachable_and_learns_why(stack, monkeypatch):
+    monkeypatch.setattr(ServerOwnerRule, "check_server", refuse)
+    server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
+    client = stack.enter_context(ClientWire("client/a", checks_owner=True, limits=LONG_TIMEOUTS))
+    client.is_connecting(server.address)
+    poll_until(client, server, until=lambda _: client.take_problems())
+    assert client.find_link(server.address).state is LinkState.REJECTED
+    assert [event.peer for event in client.unreachable()] == [server.address]
+    poll_until(server, until=lambda _: server.counters.problems)
+    assert server.take_problems()[0] == Problem("client/a", "UnknownKey", DISTRUSTED)
+
+
+def test_client_with_a_key_does_not_check_the_owner(stack, monkeypatch):
+    monkeypatch.setattr(ServerOwnerRule, "check_server", refuse)
+    key = generate_key_pair()
+    allowlist = Allowlist(lambda: {key.public: "client:a"})
+    server = stack.enter_context(
+        ServerWire(key=generate_key_pair(), allowlist=allowlist, limits=LONG_TIMEOUTS)
+    )
+    client = stack.enter_context(
+        ClientWire("client/a", key=key, checks_owner=True, limits=LONG_TIMEOUTS)
+    )
+    client.is_connecting(server.address)
+    poll_until(client, server, until=lambda _: is_up(client, server) or client.counters.problems)
+    assert client.take_problems() == []
+
+
+@pytest.mark.parametrize("dialer", ["client", "node"])
+def test_owner_is_not_checked_again_once_the_link_is_up(stack, monkeypatch, dialer):
+    server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
+    wire = stack.enter_context(
+        ClientWire("client/a", checks_owner=True, limits=LONG_TIMEOUTS)
+        if dialer == "client"
+        else ServerWire(own_user_only=True, limits=LONG_TIMEOUTS)
+    )
+    wire.is_connecting(server.address)
+    poll_until(wire, server, until=lambda _: is_up(wire, server))
+    monkeypatch.setattr(Dealer, "check_server", lambda *_: pytest.fail("checked again"))
+    announced = []
+    wire.on_welcome = lambda _dialed, _name, welcome: announced.extend(welcome.directories)
+    server.announce_directories((server.address,))
+    poll_until(wire, server, until=lambda _: announced)
+
+
+def test_client_notices_a_server_that_leaves_during_the_check(stack, monkeypatch):
+    limits = attrs.evolve(ONE_GREETING, connect_ms=60_000)
+    server = stack.enter_context(ServerWire(limits=limits))
+    client = stack.enter_context(ClientWire("client/a", checks_owner=True, limits=limits))
+
+    def lose_server(dealer, _check):
+        server.close()
+        wait_until(dealer.has_state_changes, pause_s=0.002)
+
+    monkeypatch.setattr(Dealer, "check_server", lose_server)
+    client.is_connecting(server.address)
+    poll_until(client, server, until=lambda _: server.counters.greetings)
+    poll_until(client, until=lambda _: client.unreachable())

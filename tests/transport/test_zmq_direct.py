@@ -4,6 +4,7 @@ import errno
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack
+from select import select
 from typing import Any
 
 import attrs
@@ -18,6 +19,7 @@ from pinfold.transport.envelope import Hello
 from pinfold.transport.links import LinkState
 from pinfold.transport.releases import RELEASE
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.launcher import slow_clock
 from tests.support.waiting import wait_until
 from tests.support.zmq_harness import (
     LONG_TIMEOUTS,
@@ -282,3 +284,31 @@ def test_direct_socket_goes_to_the_servers_own_host(wires: Callable[..., Any]) -
     send_until_received(client, server, make_node_stat_request(1))
     link, _ = client._links[server.address]
     assert link.direct is not None
+
+
+@pytest.mark.parametrize("wires", ["far"], indirect=True)
+def test_peer_connects_to_the_advertised_direct_port(
+    server: ServerWire, client: ClientWire
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as forwarder:
+        server.listen_on_direct_port(0, forwarder.getsockname()[1])
+        client.is_connecting(server.address)
+        poll_until(client, server, until=lambda _: select([forwarder], [], [], 0)[0])
+
+
+@pytest.mark.parametrize("wires", ["near"], indirect=True)
+def test_server_reports_a_failed_accept_and_then_accepts_again(
+    server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch, socket.socket(socket.AF_UNIX) as peer:
+        patch.setattr(socket.socket, "accept", raise_emfile)
+        peer.connect(server._listeners.unix.socket.getsockname())
+        server.poll(0)
+    (problem,) = server.take_problems()
+    assert (problem.kind, "direct socket failed" in problem.detail) == ("CannotConnect", True)
+
+    slow_clock.skip(0.1)
+    server.poll(0)
+
+    send_until_received(client, server, make_node_stat_request(1))
+    assert client.find_link(server.address).local_socket is not None

@@ -3,17 +3,21 @@
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import attrs
 import pytest
 import zmq
 
+from pinfold.transport.base import Limits, Problem
 from pinfold.transport.codec import encode_message
-from pinfold.transport.envelope import Hello, KeysAsked, Welcome
+from pinfold.transport.envelope import Hello, KeysAsked, Reject, Welcome
 from pinfold.transport.keys import Allowlist, KeyPair, decode_key, public_key_of, strip_public_key
 from pinfold.transport.releases import RELEASE
 from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
+from tests.support.launcher import slow_clock
+from tests.support.waiting import wait_until
 from tests.support.zmq_harness import (  # noqa: F401
     LONG_TIMEOUTS,
     ONE_GREETING,
@@ -332,3 +336,124 @@ def test_directory_can_retire_only_keys_before_its_own(sender: str, trusted: str
 
     assert "".join(key[0] for key in allowlist.roles) == trusted
     assert has_retired is (trusted != "ABC")
+
+
+on_zmq_only = pytest.mark.parametrize("wires", ["walled"], indirect=True)
+
+
+def run_timers(server: ServerWire, after_s: float = 0.1) -> None:
+    slow_clock.skip(after_s)
+    server.poll(0)
+
+
+def add_node(cluster: AuthCluster, limits: Limits = FAST_REFRESH) -> ServerWire:
+    """Return a node that has received the directory's allowlist."""
+    directory = cluster.server
+    key = generate_key_pair()
+    cluster.roles[key.public] = f"node:{len(cluster.roles)}"
+    allowlist = Allowlist(directories=[directory.address])
+    node: ServerWire = cluster.wires(ServerWire, key=key, allowlist=allowlist, limits=limits)
+    node.is_connecting(directory.address)
+    poll_until(node, directory, until=lambda _: allowlist.role_of(node.address))
+    return node
+
+
+@on_zmq_only
+@pytest.mark.parametrize(
+    ("server_kind", "peer_kind", "is_closed_at_once"),
+    [("directory", "client", True), ("node", "node", True), ("directory", "node", False)],
+)
+def test_revoked_peer_is_reported_and_its_connection_closed(
+    cluster: AuthCluster, server_kind: str, peer_kind: str, is_closed_at_once: bool
+) -> None:
+    """Only a directory waits, so that a node still receives the list without its own key."""
+    directory = cluster.server
+    server = add_node(cluster) if server_kind == "node" else directory
+    peer = add_node(cluster) if peer_kind == "node" else cluster.add_client()
+    peer.send(server.address, make_node_stat_request())
+    poll_until(peer, server, directory, until=bool)
+
+    del cluster.roles[public_key_of(peer.name)]
+    poll_until(server, directory, until=lambda _: not server._allowlist.role_of(peer.name))
+
+    assert Problem(peer.name, "UnknownKey", "its key has been revoked") in server.take_problems()
+    run_timers(server)
+    assert server.counters.hung_up == is_closed_at_once
+    if not is_closed_at_once:
+        run_timers(server, server.limits.stranger_ms / 1_000)
+        assert server.counters.hung_up == 1
+
+
+@on_zmq_only
+def test_deferred_handshake_continues_as_soon_as_the_allowlist_arrives(
+    cluster: AuthCluster, wires: Callable[..., Any]
+) -> None:
+    directory = cluster.server
+    node = add_node(cluster, attrs.evolve(FAST_REFRESH, guests_wait_ms=60_000))
+    key = generate_key_pair()
+    cluster.roles[key.public] = "client:a"
+    directory._allowlist.reload()
+    client = wires(ClientWire, key.make_peer_name("client/a"), key=key)
+    client.send(node.address, make_node_stat_request())
+    poll_until(client, node, until=lambda _: node._router.zap_handler._pending)
+    slow_clock.skip(0.1)
+
+    def poll_each() -> list[Any]:
+        return node.poll(0) + directory.poll(0) + client.poll(0)
+
+    with slow_clock.freeze():  # the node's timers run once more, to request the list
+        received = wait_until(poll_each, pause_s=0.002)
+    assert received == [(client.name, make_node_stat_request())]
+
+
+@on_zmq_only
+@pytest.mark.parametrize("has_key", [True, False])
+def test_allowlist_is_read_once_per_interval_and_only_with_a_key(
+    wires: Callable[..., Any], has_key: bool
+) -> None:
+    reads: list[None] = []
+    server = wires(
+        ServerWire,
+        key=generate_key_pair() if has_key else None,
+        allowlist=Allowlist(lambda: reads.append(None) or {}),
+        limits=attrs.evolve(LONG_TIMEOUTS, guests_ms=60_000),
+    )
+    reads.clear()
+    for after_s in (0, 1, 1, 60):
+        run_timers(server, after_s)
+    assert len(reads) == (2 if has_key else 0)
+
+
+@on_zmq_only
+def test_rejection_by_a_peer_with_a_key_is_not_reported_as_distrust(cluster: AuthCluster) -> None:
+    server = cluster.server
+    client = cluster.add_client()
+    client.send(server.address, make_node_stat_request())
+    poll_until(client, server, until=bool)
+    ((_, dealer),) = client._links.values()
+    dealer.send(bytes(encode_message(Reject("", "UnknownKey", ""), client.name)[0]))
+    client.send(server.address, make_node_stat_request())
+    poll_until(client, server, until=bool)
+    assert server.take_problems() == []
+
+
+@on_zmq_only
+@pytest.mark.parametrize("has_cipher", [True, False])
+def test_encrypted_streams_get_a_port_only_with_a_cipher(
+    cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch, has_cipher: bool
+) -> None:
+    monkeypatch.setattr("pinfold.transport.server.find_cipher", lambda: has_cipher)
+    cluster.server.offer_streams(Mock())
+    assert (cluster.server._listeners.tcp is not None) is has_cipher
+
+
+@on_zmq_only
+def test_encrypted_streams_keep_the_configured_port(
+    cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pinfold.transport.server.find_cipher", lambda: True)
+    server = cluster.server
+    server.listen_on_direct_port(0)
+    address = server._listeners.tcp.socket.getsockname()
+    server.offer_streams(Mock())
+    assert server._listeners.tcp.socket.getsockname() == address
