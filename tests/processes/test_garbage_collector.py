@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import platform
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
@@ -126,10 +127,10 @@ class Cycle:
 class Server:
     """A collector whose clock, memory and records the test sets."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, private_mib=100, records=800):
         self.now_s = 0
-        self.private_mib = 100
-        self.records = 800
+        self.private_mib = private_mib
+        self.records = records
         self.cycles = WeakSet()
         self.kept = []
         monkeypatch.setattr(cycles, "perf_counter", lambda: self.now_s)
@@ -193,3 +194,26 @@ def test_private_memory_counts_a_buffer() -> None:
     before = cycles.read_private_bytes()
     buffer = b"x" * (64 << 20)
     assert 0.9 < (cycles.read_private_bytes() - before) / len(buffer) < 1.1
+
+
+def test_first_iteration_visits_no_object_and_sets_the_level(monkeypatch):
+    gc.collect()
+    gc.disable()
+    earlier = WeakSet([Cycle()])
+    server = Server(monkeypatch, private_mib=10, records=0)
+    assert len(earlier) == 1
+
+    server.private_mib += cycles.GROWTH_BYTES_MIN >> 20
+    server.iterate()
+
+    assert not earlier
+    assert len(gc.get_objects()) < cycles.OBJECTS_MAX, "the next pause would be long"
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc returns such memory")
+def test_full_collection_returns_free_memory_to_the_system() -> None:
+    buffers = [b"x" * (32_000 + number) for number in range(2_000)]
+    before = cycles.read_private_bytes()
+    buffers = buffers[::100]  # these keep the heap from shrinking at its end
+    cycles.collect_all_cycles()
+    assert before - cycles.read_private_bytes() > 32 << 20

@@ -129,3 +129,38 @@ def test_directory_of_up_serves_while_nodes_may_flush(clock, make_pipe, monkeypa
         assert is_stopping_after(0.5) is (up == "runs on")
         nodes.close()
         assert is_stopping_after(0)
+
+
+@pytest.mark.parametrize("number", [SIGINT, SIGTERM])
+def test_other_ignored_signals_still_stop_a_server(number):
+    """A shell without job control starts its background commands with SIGINT ignored."""
+    signal.signal(number, signal.SIG_IGN)
+    with ProcessHost() as host:
+        signal.raise_signal(number)
+        assert host.stop_reason == number.name
+
+
+def test_child_stops_when_its_parent_exits(make_pipe):
+    reader, writer = make_pipe()
+    with ProcessHost(reader) as host:
+        writer.close()
+        host.wait(0)
+        assert host.stop_reason == "the parent process exited"
+
+
+def test_late_repeat_does_not_end_a_child_that_is_closing(clock, make_pipe):
+    reader, _ = make_pipe()
+    with ProcessHost(reader):
+        signal.raise_signal(SIGTERM)
+    clock.now_s += 9
+    assert not is_ended_by(SIGTERM)
+
+
+def test_stopped_process_ignores_signals_while_the_interpreter_exits(monkeypatch):
+    exit_calls = []
+    monkeypatch.setattr(serving.atexit, "register", lambda *call: exit_calls.append(call))
+    with ProcessHost():
+        signal.raise_signal(SIGTERM)
+    for function, *arguments in exit_calls:
+        function(*arguments)
+    assert set(map(signal.getsignal, STOP_SIGNALS)) == {signal.SIG_IGN}
