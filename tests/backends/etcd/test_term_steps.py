@@ -60,7 +60,7 @@ def test_etcd_is_checked_before_a_term_and_watched_during_it(directory, monkeypa
 
     monkeypatch.setattr(EtcdGuard, "check_start", lambda _: checks.append("start"))
     monkeypatch.setattr(EtcdGuard, "on_new_term", lambda _: checks.append("new term"))
-    monkeypatch.setattr(EtcdGuard, "watch", lambda guard: watches.append(guard))
+    monkeypatch.setattr(EtcdGuard, "watch", lambda _: watches.append(True))
     monkeypatch.setattr(DirectoryLoop, "run_once", end_run)
     with pytest.raises(RunEndedError):
         directory.run()
