@@ -31,6 +31,7 @@ EXTENDED_TESTS = (
     "tests/backends/test_store_kit.py",
     "tests/backends/test_tier_blobs.py",
     "tests/backends/test_tier_kit.py",
+    "tests/backends/test_tier_suite_checks.py",
     "tests/cases/test_case_list.py",
     "tests/core/test_symbolic.py",
     "tests/model_based/test_mutants_die.py",

@@ -14,6 +14,7 @@ from pinfold.testing import make_sample, run_kit
 from pinfold.testing.tiers import blobs
 from tests.support.blob_stores import DictBlobs, RangedDictBlobs
 from tests.support.guides import read_program
+from tests.support.waiting import spend_time
 
 VALUES = "test_a_blob_store_returns_each_value_exactly"
 KEYS = "test_a_blob_store_keeps_related_keys_apart"
@@ -90,6 +91,11 @@ class OverwritesInPlace(DictBlobs):
 class ReadsInclusiveRanges(DictBlobs):
     def get_range(self, key, start, length):
         return self.values.get(key, b"")[start : start + length + 1]
+
+
+class IgnoresRangeStart(DictBlobs):
+    def get_range(self, key, start, length):
+        return self.values.get(key, b"")[:length]
 
 
 class RemembersCalls(DictBlobs):
@@ -190,6 +196,78 @@ class CollectsPagesByOffset(DictBlobs):
         return page + sorted(self.values)[1_000:]
 
 
+class CachesDeletedValues(RemembersCalls):
+    """Returns the last value that it has read, if another node has deleted the key."""
+
+    def put(self, key, value):
+        self.values[key] = value
+
+    def get(self, key):
+        self.known[key] = self.values.get(key, self.known.get(key))
+        return self.known[key]
+
+
+class CachesOwnPuts(RemembersCalls):
+    """Returns the last value that it has put, if another node has deleted the key."""
+
+    def get(self, key):
+        return self.values.get(key, self.known.get(key))
+
+
+class ListsByOffsetAndDeletesSlowly(ListsByOffset):
+    def delete(self, key):
+        spend_time(0.000_2)
+        super().delete(key)
+
+
+class FailsFirstDeletion(DictBlobs):
+    has_failed = False
+
+    def delete(self, key):
+        if not self.has_failed:
+            self.has_failed = True
+            raise OSError("the deletion has failed")
+        super().delete(key)
+
+
+class PutsOnlyInMainThread(DictBlobs):
+    def put(self, key, value):
+        if threading.current_thread() is not threading.main_thread():
+            raise OSError("another thread")
+        super().put(key, value)
+
+
+class TruncatesViews(DictBlobs):
+    def get(self, key):
+        return (value := super().get(key)) and memoryview(value)[:5]
+
+
+class RefusesRangesAtTheEnd(DictBlobs):
+    def get_range(self, key, start, length):
+        if (value := self.get(key)) is None:
+            return None
+        if start >= len(value):
+            raise OSError("range not satisfiable")
+        return value[start : start + length]
+
+
+class ListsBytes(DictBlobs):
+    def keys(self):
+        return list(map(str.encode, super().keys()))
+
+
+class PutsAfterFirstRead(DeletesBeforePut):
+    """A put in another thread keeps the old value until a read has seen that."""
+
+    def delete(self, key):
+        pass
+
+    def get(self, key):
+        value = self.values.get(key)
+        self.seen.set()
+        return value
+
+
 def make_suite(kind, tier=BlobTier):
     databases = {}
 
@@ -227,16 +305,40 @@ def run_one_test(suite, name):
         (LosesEmptyValues, VALUES, "returned None, not 0 bytes"),
         (OverwritesInPlace, VALUES, "returned 1,048,576 bytes"),
         (ReadsInclusiveRanges, VALUES, "get_range"),
+        (IgnoresRangeStart, VALUES, "get_range"),
         (CachesReads, SHARING, "another node's put"),
         (CachesMisses, SHARING, "another node's put"),
         (SkipsRepeatedPuts, SHARING, "repeated put"),
         (ForgetsDeletions, REOPENING, "opened again"),
         (DeletesBeforePut, ATOMICITY, "not atomic"),
+        (CachesDeletedValues, SHARING, "another node's deletion"),
+        (CachesOwnPuts, SHARING, "another node's deletion"),
+        (FailsFirstDeletion, LISTING, "the deletion has failed"),
+        (PutsOnlyInMainThread, ATOMICITY, "another thread"),
+        (TruncatesViews, VALUES, "returned 5 bytes"),
     ],
 )
 def test_suite_fails_a_broken_store(kind, test, message):
     with pytest.raises(Exception, match=message):
         run_one_test(make_suite(kind), test)
+
+
+@pytest.mark.parametrize(
+    ("kind", "test"),
+    [(RefusesRangesAtTheEnd, VALUES), (ListsBytes, KEYS), (PutsAfterFirstRead, ATOMICITY)],
+)
+def test_suite_passes_an_unusual_store_that_keeps_the_contract(kind, test):
+    run_one_test(make_suite(kind), test)
+
+
+def test_paused_listing_waits_for_slow_deletions(monkeypatch):
+    monkeypatch.setattr(blobs, "BLOCKED_S", 60)
+    with pytest.raises(AssertionError, match="paused while others were deleted lacks 50"):
+        run_one_test(make_suite(ListsByOffsetAndDeletesSlowly), LISTING)
+
+
+def test_listed_key_without_a_value_is_read_as_empty():
+    assert blobs.read_blobs(ListsFolders({"a/b": b"value"})) == {"a/b": b"value", "a": b""}
 
 
 @pytest.mark.parametrize("method", ["fence", "release_in"])

@@ -1,11 +1,13 @@
 """`VirtualCluster` varies what a real program could see, and helps to find a failure's cause."""
 
 import asyncio
+import gc
 import itertools
 import queue
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from time import monotonic as imported_monotonic  # noqa: TID251  # on virtual time
@@ -14,7 +16,9 @@ from types import ModuleType
 import pytest
 
 from pinfold import CallFailed, MisuseError
+from pinfold.embed import EndpointStopped
 from pinfold.testing import VirtualCluster, VirtualTimeError, check_repeatable
+from pinfold.testing.virtual import repeats
 from tests.support.embed_hosts import HookedStore, make_key, read_guide_programs
 
 KEY = make_key("prompt")
@@ -447,3 +451,218 @@ def test_repeated_failure_is_raised_and_a_test_needs_a_cluster():
         check_repeatable(int, "x")
     with pytest.raises(MisuseError, match="no `VirtualCluster`"):
         check_repeatable(int)
+
+
+def test_difference_follows_only_the_latest_common_lines_and_ends_the_recording():
+    with pytest.raises(VirtualTimeError) as raised:
+        check_repeatable(put_and_sleep, itertools.repeat(b"a"), itertools.cycle([0.001, 0.002]))
+    assert str(raised.value).count("  both: ") == repeats.CONTEXT_LINES
+    assert repeats.SCHEDULE.get() is None
+
+
+def test_audit_ends_as_soon_as_nothing_is_held():
+    with VirtualCluster() as cluster:
+        cluster.audit()
+        assert cluster.now_ms < 50
+
+
+def test_occasional_reads_of_the_clock_take_no_time():
+    async def main():
+        for _ in range(150):
+            imported_monotonic()
+            await asyncio.sleep(0.001)
+        return imported_monotonic()
+
+    assert collect(main, 1) == {0.15}
+
+
+def test_sleep_that_is_kept_beyond_the_run_leaves_virtual_time_alone():
+    async def main():
+        return time.sleep  # noqa: TID251
+
+    with VirtualCluster() as cluster:
+        cluster.run(main())(0.001)
+        assert cluster.now_ms == 0
+
+
+class LazyModule(ModuleType):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [("json.extra", ModuleType), ("pinfold.extra", ModuleType), ("lazy", LazyModule)],
+)
+def test_lazy_modules_and_those_of_python_and_pinfold_keep_the_real_clock(monkeypatch, name, kind):
+    module = kind(name)
+    module.read = real = imported_monotonic
+    monkeypatch.setitem(sys.modules, name, module)
+
+    async def main():
+        return module.read is real
+
+    assert collect(main, 1) == {True}
+
+
+@pytest.fixture
+def call_in_thread():
+    """Call a function in an earlier thread, and wait for it without hurrying any job."""
+    functions = queue.SimpleQueue()
+    outcomes = queue.SimpleQueue()
+
+    def serve():
+        for function in iter(functions.get, None):
+            try:
+                function()
+            finally:
+                outcomes.put(sys.exception())
+
+    def call(function):
+        functions.put(function)
+        assert outcomes.get() is None
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    yield call
+    functions.put(None)
+    thread.join()
+
+
+def test_run_in_another_thread_leaves_the_clock_of_this_run_alone(call_in_thread):
+    async def main():
+        read = time.monotonic  # noqa: TID251
+        call_in_thread(lambda: collect(lambda: asyncio.sleep(5), 1))
+        return time.monotonic is read, read()  # noqa: TID251
+
+    with VirtualCluster(block_s=60) as cluster:
+        assert cluster.run(main()) == (True, 0)
+
+
+@pytest.mark.parametrize("wait", ["shutdown", "event"])
+def test_wait_of_another_thread_runs_no_job_there(call_in_thread, wait):
+    async def main():
+        pool = ThreadPoolExecutor(1)
+        job = asyncio.get_running_loop().run_in_executor(pool, threading.get_ident)
+        call_in_thread(pool.shutdown if wait == "shutdown" else lambda: threading.Event().wait(0))
+        return await job
+
+    with VirtualCluster(block_s=60) as cluster:
+        assert cluster.run(main()) == threading.get_ident()
+
+
+def test_shutdown_affects_only_its_own_executor():
+    async def main():
+        ran = []
+        loop = asyncio.get_running_loop()
+        idle, awaited, other = (ThreadPoolExecutor(1) for _ in range(3))
+        loop.run_in_executor(other, ran.append, "other")
+        loop.run_in_executor(awaited, ran.append, "awaited")
+        idle.shutdown(cancel_futures=True)
+        awaited.shutdown()
+        with pytest.raises(RuntimeError, match="after shutdown"):
+            idle.submit(int)
+        return tuple(ran)
+
+    assert collect(main, 1) == {("awaited",)}
+
+
+def test_shutdown_serves_a_job_that_waits_for_a_later_one():
+    async def main():
+        loop = asyncio.get_running_loop()
+        event = threading.Event()
+        with ThreadPoolExecutor(2) as pool:
+            jobs = [loop.run_in_executor(pool, each) for each in (event.wait, event.set)]
+        return tuple(await asyncio.gather(*jobs))
+
+    assert collect(main, 1) == {(True, None)}
+
+
+def test_job_that_exits_during_a_shutdown_does_not_fail_the_run_later():
+    async def main():
+        with suppress(SystemExit), ThreadPoolExecutor(1) as pool:
+            asyncio.get_running_loop().run_in_executor(pool, sys.exit)
+        return await asyncio.sleep(1, "done")
+
+    assert collect(main, 1) == {"done"}
+
+
+def test_wait_that_has_timed_out_takes_no_later_notification():
+    def notify():
+        with condition:
+            condition.notify()
+
+    async def main():
+        outcomes = []
+        for function in (int, notify):
+            asyncio.get_running_loop().run_in_executor(None, function)
+            with condition:
+                outcomes.append(condition.wait(0))
+        return tuple(outcomes)
+
+    condition = threading.Condition()
+    assert collect(main, 1) == {(False, True)}
+
+
+def test_finished_and_cancelled_jobs_are_not_kept():
+    async def main():
+        loop = asyncio.get_running_loop()
+        finished, cancelled = set(), set()
+        loop.run_in_executor(None, len, finished)
+        loop.run_in_executor(None, len, cancelled).cancel()
+        await asyncio.sleep(1)
+        return weakref.ref(finished), weakref.ref(cancelled)
+
+    with VirtualCluster() as cluster:
+        arguments = cluster.run(main())
+        gc.collect()
+        assert [argument() for argument in arguments] == [None, None]
+
+
+def test_slow_commit_that_fails_is_reported_without_a_delay():
+    def fail_slowly():
+        time.sleep(1)  # noqa: TID251
+        raise OSError("the disk has failed")
+
+    store = HookedStore()
+    with VirtualCluster(store=store) as cluster:
+        cache = start_cache(cluster)
+        store.before_write = fail_slowly
+        with pytest.raises(EndpointStopped):
+            cluster.run(cache.put_cache(KEY, [b"kv"], timeout_ms=500))
+
+
+def count_iterations_between_a_response_and_a_timer(seed):
+    """Both are due in one millisecond. The first to come polls for the other."""
+
+    async def poll_after(awaitable):
+        await awaitable
+        woken.append(True)
+        iterations = 0
+        while len(woken) < 2 and iterations < 50:
+            iterations += 1
+            await asyncio.sleep(0)
+        return iterations
+
+    async def main():
+        return await asyncio.gather(poll_after(cache.stat("w1")), poll_after(asyncio.sleep(0.002)))
+
+    woken = []
+    with VirtualCluster(seed) as cluster:
+        cache = start_cache(cluster)
+        cluster.run(cache.stat("w1"))
+        return cluster.run(main())
+
+
+def test_polling_delays_a_timer_or_a_response_by_a_few_iterations():
+    waits = [count_iterations_between_a_response_and_a_timer(seed) for seed in range(30)]
+    for iterations in zip(*waits, strict=True):
+        assert 4 < max(iterations) < 15
+
+
+def test_message_is_delivered_once_on_a_link_without_faults():
+    with VirtualCluster() as cluster:
+        cache = start_cache(cluster)
+        with pytest.raises(CallFailed):
+            cluster.run(cache.pin_cache(KEY))
+        cluster.run(asyncio.sleep(2))
+    assert sum("Command(Pin)" in line for line in cluster.trace) == 1

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from pinfold import BadMachine, check_machine
-from pinfold.verify.machines import check_module
+from pinfold.verify.machines import check_loaded_module, check_module
 
 MODULE = """
 import pinfold
@@ -170,6 +170,72 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
 )
 def test_ordinary_module_passes(check, text):
     assert check(text).passed
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        (
+            "initial = {'deadlocks': True}\ndef successors(_): return [('stay', {})]\n"
+            "invariants = [lambda _: True]"
+        ),
+        "handlers = {'step': is_two}",
+        "initial_states = 5\nfair = 0.5\nGoal = dict",
+        "initial_states = []\nfair = []",
+        "eventually = [is_two]\ninvariants = [lambda s: eventually[0](s) or s < 2]",
+        "from builtins import slice as cut\ncut(0, 1, is_two)",
+        "pairs = [('max_states', 9)]\n" + guard(f"{CHECK}, invariants, **dict(pairs))"),
+        "check_options = {'deadlocks': True}\n" + guard(f"{CHECK}, deadlocks=initial == 0)"),
+        "names = [each for each in [is_two]]\n"
+        + guard(f"for each in invariants: {CHECK}, [each])"),
+        guard(f"print([each for each in [is_two]])\nfor each in invariants: {CHECK}, [each])"),
+        guard(f"more = None\nmore = {{}}\n{CHECK}, invariants, **more)"),
+        guard(f"more = None\nmore = {{}}\n{CHECK}, invariants, **dict(**more))"),
+        f"def run(**kw): {CHECK}, invariants, **kw)\n"
+        + guard("more = None\nmore = {}\nrun(**more)"),
+    ],
+)
+def test_code_that_only_resembles_a_skipped_property_passes(check, text):
+    assert check(text).passed
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("invariant = [is_two]", "not checked: put it in the list `invariants`"),
+        ("gaol = is_two", 'not checked: put it in `check_options` as "goal"'),
+        ("if initial == 0: eventually = [is_two]", "`eventually` is not checked"),
+        ("from operator import truth as goal", "`goal` is not checked"),
+        ("options = {'step': is_two, 'goal': is_two}", "name it `check_options`"),
+        ("check_options = ['goal']", "`check_options` must be a dictionary"),
+        ("spare = lambda s: s\n" + guard(f"{CHECK}, goal=lambda s: s)"), "`goal=lambda s: s`"),
+        (
+            "invariants = [lambda s: s < 3]\n" + guard(f"{CHECK}, [lambda s: s > 0])"),
+            "`invariants=lambda s: s > 0`",
+        ),
+        (
+            f"def main():\n    more = [lambda s: s > 0]\n    {CHECK}, more)\n" + guard("main()"),
+            "`invariants=lambda s: s > 0`",
+        ),
+        (f"def main(f): {CHECK}, goal=f)\n" + guard("main(f=is_two)"), "`goal=is_two`"),
+        (f"def run(**kw): {CHECK}, goal=kw['f'])\n" + guard("run(f=is_two)"), "`goal=kw`"),
+    ],
+)
+def test_refusal_names_the_property_or_its_right_place(check, text, message):
+    with pytest.raises(BadMachine, match=message):
+        check(text)
+
+
+@pytest.mark.parametrize("file", [None, "deleted.py", "compiled.pyc"])
+def test_module_without_a_source_file_is_checked(tmp_path, file):
+    (tmp_path / "compiled.pyc").write_bytes(b"\0")
+    names = {
+        "__file__": file and str(tmp_path / file),
+        "initial": 0,
+        "successors": lambda state: [("flip", 1 - state)],
+        "invariants": [lambda state: state < 2],
+    }
+    assert check_loaded_module("mine", names, "initial").passed
 
 
 def test_unknown_option_is_named(check):

@@ -4,12 +4,12 @@ import pytest
 from attrs import evolve
 
 from pinfold.core.effects import Ready, Send
-from pinfold.core.events import Tick
+from pinfold.core.events import EndAsked, FlushRetryDue, Tick
 from pinfold.core.ids import NO_COPY, SLOT_BYTES
 from pinfold.core.node import Node
 from pinfold.core.node.state import LocalMove
 from pinfold.core.reports import Heartbeat, SpaceRequest
-from pinfold.verify.promises import node_flush, node_link, node_passes, node_tiers
+from pinfold.verify.promises import node_flush, node_link, node_passes, node_results, node_tiers
 from pinfold.verify.promises.node_step import NodeStep
 from tests.support.bare_node import (
     C1,
@@ -17,9 +17,11 @@ from tests.support.bare_node import (
     DRAM,
     FILLING,
     NOW,
+    SPARE,
     SSD,
     VERIFIED,
     add_copy,
+    change_link,
     make_context,
 )
 from tests.support.node_harness import DIRECTORY
@@ -31,12 +33,12 @@ QUEUED = {"scrub_queue": {C1: True}}
 PASSING = {"scrub_pass": (NO_COPY, C1)}
 
 
-def is_accepted(rule, before, after, ctx=None, **outputs):
-    """Return whether a rule accepts a tick between two states, which have these fields."""
+def is_accepted(rule, before, after, ctx=None, event=None, **outputs):
+    """Return whether a rule accepts an event, by default a tick, between these states."""
     ctx = ctx or make_context()
     node = Node(ctx.config, "b1")
     node.state = evolve(ctx.state, **after)
-    step = NodeStep(evolve(ctx.state, **before), node, Tick(), Ready(**outputs), NOW)
+    step = NodeStep(evolve(ctx.state, **before), node, event or Tick(), Ready(**outputs), NOW)
     return not find_violation(rule, step)
 
 
@@ -118,3 +120,53 @@ def test_only_the_last_move_may_cross_the_limit_on_bytes(sizes, running, is_allo
     before = {"moves": {key: moves[key] for key in running}}
     rule = node_tiers.check_moves_keep_their_limits
     assert is_accepted(rule, before, {"moves": moves}, ctx) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_allowed"),
+    [
+        ({}, False),
+        ({"may_request_eviction": False}, True),
+        ({"is_flush_retried": True}, False),
+        ({"shortfall": {SSD: 1}}, False),
+        ({"is_flush_retried": True, "shortfall": {SSD: 1}}, True),
+    ],
+)
+def test_flush_gives_up_a_copy_only_if_it_cannot_ask_for_space(fields, is_allowed):
+    ctx = make_context()
+    add_copy(ctx, C1)
+    rule = node_flush.check_flush_asks_before_giving_up
+    assert (
+        is_accepted(rule, {"flush_queue": [C1]}, {"flush_queue": [], **fields}, ctx) == is_allowed
+    )
+
+
+@pytest.mark.parametrize(
+    ("event", "queue", "inventory_at", "must_return"),
+    [
+        (EndAsked(), None, NOW + 1, True),
+        (EndAsked(), [], NOW + 1, False),
+        (FlushRetryDue(), [], NOW + 1, True),
+        (FlushRetryDue(), None, NOW + 1, False),
+        (FlushRetryDue(), [C1], NOW + 1, False),
+        (Tick(), [], NOW + 1, False),
+        (Tick(), None, NOW, True),
+    ],
+)
+def test_withheld_slots_return_exactly_with_a_flush_or_an_inventory(
+    event, queue, inventory_at, must_return
+):
+    ctx = make_context()
+    change_link(ctx, inventory_at=inventory_at)
+    before = {"flush_queue": queue, "shortfall": {SSD: 1}}
+    rule = node_results.check_withheld_capacity_is_tried_again
+    assert is_accepted(rule, before, {}, ctx, event) == must_return
+    assert is_accepted(rule, before, before, ctx, event) != must_return
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_spares_may_take_withheld_slots_only_in_a_retried_flush(is_retried):
+    ctx = make_context(ssd=8)
+    add_copy(ctx, C1, {DRAM: VERIFIED, SSD: SPARE})
+    state = {"shortfall": {SSD: 7}, "is_flush_retried": is_retried}
+    assert is_accepted(node_tiers.check_spare_files_fit, state, state, ctx) == is_retried

@@ -312,3 +312,29 @@ def test_editor_logs_to_the_streams_of_each_check(check):
     )
     assert [check(code)["stderr"] for _ in range(2)] == ["once\n"] * 2
     assert logging.getLogger("student").handlers == []
+
+
+def test_editor_restores_logging_but_keeps_a_library_silent(check, monkeypatch):
+    log = logging.getLogger("library")
+    earlier = logging.StreamHandler()
+    monkeypatch.setattr(log, "handlers", [earlier])
+    level = logging.root.level
+    check(
+        "import logging\n"
+        f"logging.root.setLevel({level + 1})\n"
+        "logging.getLogger('library').addHandler(logging.NullHandler())"
+    )
+    assert logging.root.level == level
+    assert list(map(type, log.handlers)) == [logging.StreamHandler, logging.NullHandler]
+
+
+def test_position_shows_the_cluster_before_its_last_step():
+    pages = [describe(OPENING, [0, 0, 0], at=at) for at in range(4)]
+    start, first, second, _ = (shown["cluster"] for shown in pages)
+    assert [shown["before"] for shown in pages] == [start, start, first, second]
+
+
+def test_refused_move_of_a_pinned_group_names_its_option():
+    refused = follow("move", "a requests: pin g", "directory receives: Pin")["refused"]
+    advised = {each["check"] for each in refused if "A move with `pinned`" in each["why"]}
+    assert advised == {"unpinned_or_allowed"}

@@ -6,14 +6,16 @@ from pinfold.core.commands import Drain
 from pinfold.core.directory.handlers import sessions
 from pinfold.core.directory.policy import drain_waits
 from pinfold.core.directory.recovery import rollback
-from pinfold.core.events import Tick
-from pinfold.core.node import io, registration
+from pinfold.core.events import EndAsked, FlushRetryDue, Tick
+from pinfold.core.node import Node, io, registration
+from pinfold.verify.promises.node_step import COMPLETIONS
 from pinfold.verify.simulator import directory_walk, episodes, simulate
 from pinfold.verify.simulator.config import Rng
 from pinfold.verify.simulator.directory_walk import DirectoryWalk
-from pinfold.verify.simulator.node_walk import NodeWalk
+from pinfold.verify.simulator.node_walk import STEPS, NodeWalk
 from pinfold.verify.simulator.walker import Walker
 from tests.support.directory_harness import N1, N2, N3, STORE, group_id_of
+from tests.support.node_harness import make_config
 from tests.support.staged_directory import StagedDirectory
 from tests.support.state_parts import read_all_fields
 
@@ -118,3 +120,16 @@ def test_episode_of_a_drain_needs_a_store_and_a_group(stores, names):
     walk = Walker(staged.directory, None, Rng(0))
     episodes.drain_beside_failing_store(walk)
     assert walk.taken == []
+
+
+def test_stopping_node_gets_the_results_of_its_io_and_retries_of_its_flush():
+    kinds = set()
+    for seed in range(20):
+        walk = NodeWalk(Node(make_config(), "b1"), 0, Rng(seed))
+        walk.run()
+        ending = walk.taken[STEPS:]
+        if EndAsked() in ending:
+            kinds.update(map(type, ending[ending.index(EndAsked()) :][:9]))
+        if FlushRetryDue in kinds and kinds.intersection(COMPLETIONS):
+            return
+    pytest.fail(f"a stopping node gets only {kinds}")
