@@ -20,7 +20,7 @@ import pytest
 import torch
 
 from pinfold.backends.device import TRIAL_VARIABLE, availability, driver, registration, staging
-from tests.support.cuda_double import IS_REAL, LOCK, DeviceTensor, Stream, make_gpu
+from tests.support.cuda_double import IS_REAL, LOCK, BrokenRule, DeviceTensor, Stream, make_gpu
 
 DEVICE = torch.device("cuda", 0)
 BUFFER_BYTES = 96 * 1_024
@@ -52,10 +52,16 @@ class FakeDriverLibrary:
             call.__name__ = name
         self.calls = SimpleNamespace(**calls)
 
+    def _require(self, condition, rule):
+        """`FakeGpu.require` would take this module for a test, and exempt it."""
+        if not condition:
+            self._gpu.broken_rules.append(rule)
+            raise BrokenRule(rule)
+
     def _check_thread(self):
-        self._gpu.require(getattr(self._thread, "contexts", 0), "a call has no current context")
+        self._require(getattr(self._thread, "contexts", 0), "a call has no current context")
         is_relaxed = getattr(self._thread, "mode", 0) == RELAXED
-        self._gpu.require(is_relaxed, "a call could invalidate another thread's capture")
+        self._require(is_relaxed, "a call could invalidate another thread's capture")
 
     def cuDeviceGet(self, *_):  # noqa: N802
         return 0
@@ -80,16 +86,16 @@ class FakeDriverLibrary:
             address < start + length and start < address + size
             for start, length in self._regions.items()
         )
-        self._gpu.require(not overlaps, "registrations overlap")
+        self._require(not overlaps, "registrations overlap")
         is_read_only = "w" not in find_access(address)
-        self._gpu.require(bool(flags & READ_ONLY) == is_read_only, "a mapping has another access")
-        self._gpu.require(find_access(address + size - 1), "a registration exceeds its mapping")
+        self._require(bool(flags & READ_ONLY) == is_read_only, "a mapping has another access")
+        self._require(find_access(address + size - 1), "a registration exceeds its mapping")
         self._regions[address] = size
         return 0
 
     def cuMemHostUnregister(self, address):  # noqa: N802
         self._check_thread()
-        self._gpu.require(find_access(address), "registered memory was unmapped")
+        self._require(find_access(address), "registered memory was unmapped")
         del self._regions[address]
         return 0
 
@@ -101,7 +107,7 @@ class FakeDriverLibrary:
             for start, length in (pinned | self._regions).items()
             for address in (target, source)
         )
-        self._gpu.require(is_inside, "a copy leaves its page-locked region")
+        self._require(is_inside, "a copy leaves its page-locked region")
         stream.add(partial(ctypes.memmove, target, source, size))
         return 0
 
