@@ -5,6 +5,7 @@ import random
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from itertools import pairwise
 
 import pytest
@@ -19,7 +20,7 @@ import pinfold.backends.device
 from pinfold.backends.device import availability, buffer, copier, driver
 from pinfold.backends.device.copier import BlockCopy, HostRange
 from pinfold.backends.device.segments import SKIPPED, Segments, describe_tensors, pack_bounds
-from tests.support.cuda_double import IS_REAL
+from tests.support.cuda_double import IS_REAL, make_device_tensor
 from tests.support.device_path import (
     BUFFER_BYTES,
     DEVICE,
@@ -98,6 +99,23 @@ def test_block_with_a_flipped_bit_never_reaches_its_segments(path, position):
     assert blocks.has_only([0, 2])
 
 
+def test_download_has_the_current_bytes_of_the_segments(path):
+    """The buffers still hold the bytes of earlier batches."""
+    blocks = Blocks(path, [256, 256])
+    blocks.device.copy_(torch.full(blocks.device.shape, 7, dtype=torch.uint8))
+    sevens = torch.full([512], 7, dtype=torch.uint8)
+    assert path.get_copier().download(blocks.copies) == [hash_on_host(sevens)]
+    assert torch.equal(blocks.host[0], sevens)
+
+
+def test_block_in_several_host_ranges_is_joined(path):
+    blocks = Blocks(path, [512])
+    [whole] = blocks.copies[0].host
+    ranges = [HostRange(whole.address, 200, 0), HostRange(whole.address + 200, 312, 1)]
+    assert path.get_copier().upload([blocks.copies[0]._replace(host=ranges)]) == [True]
+    assert blocks.has_only([0])
+
+
 def test_blocks_of_different_layouts_keep_their_order(path):
     first = Blocks(path, [512], count=2)
     second = Blocks(path, [256, 256], count=2, seed=1)
@@ -159,7 +177,8 @@ def test_long_call_queues_only_a_few_batches_ahead(path, monkeypatch):
         queue_lengths.append(len(queued))
 
     monkeypatch.setattr(device_copier, "_start_batch", start_and_count)
-    assert device_copier.upload(Blocks(path, [512], count=6).copies) == [True] * 6
+    blocks = Blocks(path, [512], count=6)  # the copies have only the addresses of its memory
+    assert device_copier.upload(blocks.copies) == [True] * 6
     assert queue_lengths == [1, 2, 3, 4, 4, 4]
 
 
@@ -186,6 +205,40 @@ def test_nearly_full_device_keeps_its_memory(path):
         device_copier.upload(blocks.copies)
     path.free_bytes = 2**30
     assert device_copier.upload(blocks.copies) == [True]
+
+
+def test_copier_with_buffers_needs_no_further_free_memory(path):
+    """torch keeps the buffers, so the device does not count them as free."""
+    blocks = Blocks(path, [512])
+    assert path.get_copier().upload(blocks.copies) == [True]
+    path.free_bytes = 0
+    assert path.get_copier().upload(blocks.copies) == [True]
+
+
+def test_buffer_is_freed_before_another_batch_can_take_its_stream(path, monkeypatch):
+    device_copier = path.get_copier()
+    allocate = device_copier.driver.allocate_on_device
+    use_stream = device_copier.driver.use_stream
+    events = []
+
+    class Buffer:
+        def __init__(self, size):
+            self.data_ptr = allocate(size).data_ptr
+
+        def __del__(self):
+            events.append("buffer freed")
+
+    @contextmanager
+    def use_stream_and_record(stream):
+        with use_stream(stream):
+            yield
+        events.append("stream left")
+
+    monkeypatch.setattr(device_copier.driver, "allocate_on_device", Buffer)
+    monkeypatch.setattr(device_copier.driver, "use_stream", use_stream_and_record)
+    blocks = Blocks(path, [512])
+    device_copier.upload(blocks.copies)
+    assert events == ["buffer freed", "stream left"]
 
 
 def test_failed_allocation_is_repeated_only_after_a_pause(path, monkeypatch):
@@ -215,6 +268,23 @@ def skip_verification(patch):
     )
 
 
+def report_each_upload_as(patch, is_intact):
+    upload = copier.DeviceCopier.upload
+    patch.setattr(copier.DeviceCopier, "upload", lambda *call: [is_intact for _ in upload(*call)])
+
+
+def report_intact_blocks_as_damaged(patch):
+    report_each_upload_as(patch, False)
+
+
+def report_damaged_blocks_as_intact(patch):
+    report_each_upload_as(patch, True)
+
+
+def download_only_checksums(patch):
+    patch.setattr(copier.DeviceCopier, "download", lambda _, blocks: [blocks[0].expected])
+
+
 def remove_triton(patch):
     patch.delattr(pinfold.backends.device, "kernels", raising=False)
     patch.delitem(sys.modules, "pinfold.backends.device.kernels", raising=False)
@@ -226,6 +296,9 @@ def remove_triton(patch):
     [
         (break_checksums, "checksum differs"),
         (skip_verification, "checksum differs"),
+        (report_intact_blocks_as_damaged, "checksum differs"),
+        (report_damaged_blocks_as_intact, "checksum differs"),
+        (download_only_checksums, "a block has changed"),
         (remove_triton, "import of triton"),
     ],
 )
@@ -236,6 +309,21 @@ def test_failed_self_test_gives_no_copier_and_one_line(path, monkeypatch, caplog
     [line] = list_fallbacks(caplog)
     assert line.startswith("the self-test on cuda:0 has failed")
     assert reason in line
+
+
+@pytest.mark.skipif(IS_REAL, reason="queues work on the test double")
+def test_self_test_waits_for_the_previous_user_of_its_memory(path, monkeypatch):
+    allocate = driver.Driver.allocate_on_device
+    copies_before_last_use = []
+
+    def allocate_memory_in_use(owner, size):
+        monkeypatch.setattr(driver.Driver, "allocate_on_device", allocate)
+        torch.cuda.current_stream().add(lambda: copies_before_last_use.append(len(path.copies)))
+        return allocate(owner, size)
+
+    monkeypatch.setattr(driver.Driver, "allocate_on_device", allocate_memory_in_use)
+    path.get_copier()
+    assert copies_before_last_use == [0]
 
 
 def read_segments(memory, segments):
@@ -284,6 +372,15 @@ def test_tensors_without_usable_segments_are_refused(path):
     assert describe_tensors([tensor[:, :128]]) is not None
     for parts in [tensor[:, :127]], [tensor.transpose(0, 1)], [tensor[:0]], [tensor, host], [host]:
         assert describe_tensors(parts) is None
+
+
+@pytest.mark.skipif(IS_REAL, reason="makes tensors of the test double")
+@pytest.mark.parametrize("make_view", [torch.conj, torch._neg_view])
+def test_conjugated_or_negated_view_has_no_segments(path, make_view):
+    host = torch.ones(64, dtype=torch.complex64)
+    plain = path.make_tensor(host)
+    assert describe_tensors([plain, plain]) is not None
+    assert describe_tensors([plain, make_device_tensor(make_view(host), DEVICE)]) is None
 
 
 COMPILE = """

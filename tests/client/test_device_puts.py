@@ -14,7 +14,9 @@ import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
 from pinfold.backends import tensors
 from pinfold.backends.device import TRIAL_VARIABLE, staging
+from pinfold.backends.device.availability import UNSUPPORTED_LAYOUT
 from pinfold.client import chains, device_puts
+from pinfold.client.batches import RequestBatch
 from pinfold.client.device import HashedBlocks
 from pinfold.client.put_rounds import should_stage
 from pinfold.core.ids import group_id
@@ -198,3 +200,77 @@ def test_devices_checksums_are_not_taken_for_another_algorithm(cache):
     cache.put_cache(KEYS[0], blocks, checksum="crc32")
     assert list_intact(cache) == [0]
     assert cache.get_cache(KEYS[0], blocks=[1]).checksums == (zlib.crc32(blocks[1]),)
+
+
+def test_only_puts_that_start_on_a_device_and_use_xxh3_are_staged(path):
+    def is_staged(blocks, **options):
+        return should_stage(None, [(KEYS[0], blocks)], Tier.DRAM, keep_pin=False, **options)
+
+    blocks = make_chunks(path)[0]
+    assert is_staged(blocks)
+    assert not is_staged(blocks, checksum="crc32")
+    assert not is_staged(list(DATA[0]))
+    assert not is_staged([b"first", b"second"])
+    assert not is_staged([block[0] for block in blocks]), "scalars have no blocks"
+    assert not is_staged([])
+    assert not should_stage(None, [], Tier.DRAM, keep_pin=False)
+
+
+def test_put_of_host_memory_logs_no_fallback(connection_type, caplog):
+    with connection_type.open_local_cache("16MiB") as cache:
+        cache.put_cache(KEYS[0], list(DATA[0].numpy()))
+        assert list_intact(cache) == [0]
+    assert list_fallbacks(caplog) == []
+
+
+def keep_as_bytes(path, data):
+    return data.numpy().tobytes()
+
+
+def place_on_another_device(path, data):
+    if torch.cuda.device_count() < 2:
+        pytest.skip("needs two devices")
+    return torch.empty(data.shape, dtype=data.dtype, device="cuda:1").copy_(data)
+
+
+def place_on_the_device(path, data):
+    return path.make_tensor(data)
+
+
+@pytest.mark.parametrize(
+    ("place", "size"),
+    [(keep_as_bytes, 512), (place_on_another_device, 512), (place_on_the_device, 240)],
+)
+def test_one_unsuitable_block_leaves_the_call_to_the_host(path, cache, caplog, place, size):
+    first, second, *_ = make_chunks(path)
+    data = draw_bytes(size)
+    cache.put_many([(KEYS[0], first), (KEYS[1], [second[0], place(path, data)])])
+    assert list_intact(cache) == [0]
+    assert bytes(cache.get_cache(KEYS[1]).data[1]) == data.numpy().tobytes()
+    assert (path.copies, list_fallbacks(caplog)) == ([], [UNSUPPORTED_LAYOUT])
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [({"parents": [None] * (GROUPS - 1)}, "need as many parents"), ({"run": 0}, "run must be")],
+)
+def test_invalid_option_is_refused_before_the_first_round(path, cache, options, message):
+    with pytest.raises(ValueError, match=message):
+        cache.put_many(zip(KEYS, make_chunks(path), strict=True), **options)
+    assert (path.copies, list_intact(cache)) == ([], [])
+
+
+@pytest.mark.parametrize("timeout_ms", [0, 600_000])
+def test_rounds_share_the_timeout_of_their_call(path, connection_type, monkeypatch, timeout_ms):
+    timeouts_ms = []
+    iter_rounds = RequestBatch.iter_rounds
+
+    def record(batch, config, remaining_ms):
+        timeouts_ms.append(remaining_ms)
+        return iter_rounds(batch, config, remaining_ms)
+
+    monkeypatch.setattr(RequestBatch, "iter_rounds", record)
+    with connection_type.open_local_cache("16MiB") as cache:
+        cache.store_chain(KEYS, make_chunks(path), timeout_ms=timeout_ms)
+        first_ms, second_ms = timeouts_ms
+        assert 1 < second_ms <= first_ms == (timeout_ms or cache.config.timeout_ms)

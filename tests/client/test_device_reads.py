@@ -15,9 +15,12 @@ import pinfold
 from pinfold import CallFailed, Key, Layout, LocalCache
 from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.device.copier import DeviceCopier
+from pinfold.backends.device.segments import describe_tensors
 from pinfold.backends.tiers.slab import Slab
-from pinfold.client import shared_memory
-from pinfold.client.internals import get_runner
+from pinfold.client import calls, shared_memory
+from pinfold.client.device import DeviceTarget
+from pinfold.client.device_reads import register_groups
+from pinfold.client.internals import get_local_reader, get_runner
 from pinfold.core.ids import group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.support.cuda_double import IS_REAL
@@ -292,8 +295,6 @@ def test_end_of_a_registration_leaves_a_capture_intact(path, mode):
 @pytest.mark.skipif(not IS_REAL, reason="needs a real graph capture")
 @pytest.mark.parametrize("mode", ["global", "thread_local"])
 def test_registration_leaves_another_threads_capture_intact(path, cache, mode):
-    from pinfold.client.device_reads import register_groups
-
     entries = cache._local_reader.find_entries([group_id(make_key(0))])
     thread = threading.Thread(target=register_groups, args=[path.get_copier(), entries])
     counter = torch.zeros(1, device=DEVICE)
@@ -316,3 +317,36 @@ def test_device_path_is_off_outside_of_trials(path, cache, host_reads, caplog, m
     assert torch.equal(target.cpu(), KV)
     assert (path.copies, len(host_reads), list_fallbacks(caplog)) == ([], 1, [])
     assert availability.get_device_copier(DEVICE) is None
+
+
+def test_read_into_host_memory_logs_no_fallback(path, cache, caplog):
+    target = torch.zeros_like(KV)
+    cache.get_into(make_key(0), target)
+    assert torch.equal(target, KV)
+    assert (path.copies, list_fallbacks(caplog)) == ([], [])
+
+
+def test_target_with_a_host_buffer_is_read_by_the_host(path, cache, caplog):
+    on_device = make_target()[:2]
+    on_host = bytearray(KV[2].nbytes)
+    cache.get_into(make_key(0), [*on_device, on_host])
+    assert torch.equal(on_device.cpu(), KV[:2])
+    assert on_host == KV[2].numpy().tobytes()
+    assert list_fallbacks(caplog) == [availability.UNSUPPORTED_LAYOUT]
+
+
+def test_small_batch_fills_a_target_that_has_only_addresses(path, cache, monkeypatch):
+    monkeypatch.setattr(shared_memory, "DEVICE_PATH_BYTES_MIN", 2**30)
+    targets = [path.make_tensor(torch.zeros_like(KV)) for _ in range(2)]
+    requests = [calls.make_get_into_request(make_key(n), targets[n], "") for n in range(2)]
+    requests[0].target = DeviceTarget(DEVICE, describe_tensors(targets[:1]))
+    assert None not in get_local_reader(cache).read_many(requests)
+    assert all(torch.equal(targets[n].cpu(), KV + n) for n in range(2))
+
+
+def test_read_of_registered_groups_registers_nothing(path, cache):
+    entries = get_local_reader(cache).find_entries([group_id(make_key(n)) for n in ("miss", 1)])
+    register_groups(path.get_copier(), entries)
+    path.can_register = False
+    cache.get_into(make_key(1), make_target())
+    assert path.copies
