@@ -10,8 +10,10 @@ import ssl
 import subprocess
 import threading
 import time
+import weakref
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
@@ -587,3 +589,106 @@ def test_virtual_host_names_the_bucket_once(monkeypatch, endpoint, host):
         client = uploads.BucketUploads("s3://bucket/kv")._client
         url = client.generate_presigned_url("list_multipart_uploads", {"Bucket": "bucket"})
     assert re.sub(r"\.us-east-1", "", urlsplit(url).netloc) == host
+
+
+def test_sweep_reports_versioning_and_then_stops_asking(memory, monkeypatch):
+    monkeypatch.setattr(uploads.BucketUploads, "has_had_versioning", ask := Mock(return_value=True))
+    store = BucketStore("s3://bucket")
+    for _ in range(2):
+        (leftover,) = store.sweep("cold").leftovers
+        assert (leftover.is_confirmed, "is or was versioned" in leftover.detail) == (True, True)
+    assert ask.call_count == 1
+
+
+def test_check_fails_without_the_permission_to_list(memory):
+    store = BucketStore("s3://bucket")
+    store._objects._s3 = Mock(wraps=memory, list=Mock(side_effect=OSError("AccessDenied")))
+    with pytest.raises(shared.Misconfigured, match="must allow listing"):
+        store.check(WAIT_S)
+
+
+def test_release_without_a_term_ignores_the_fence(memory):
+    Suite.put(store := BucketStore("s3://bucket"), sample := make_sample(1))
+    store.fence(sample.copy.shard, 7)
+    store.release(sample.instance)
+    assert store.copies() == ()
+
+
+def test_requests_run_in_the_callers_thread_if_no_other_starts(monkeypatch):
+    monkeypatch.setattr(objects, "Thread", Mock(side_effect=RuntimeError("no thread")))
+    assert list(objects.map_in_parallel(abs, [-1, -2], timeout_s=0)) == [1, 2]
+
+
+def test_error_of_a_request_does_not_keep_the_results_of_the_others():
+    results = weakref.WeakSet()
+
+    def fail_or_respond(should_fail):
+        if should_fail:
+            raise TierIo("refused")
+        results.add(result := threading.Event())
+        return result
+
+    with pytest.raises(TierIo) as failed:
+        list(objects.map_in_parallel(fail_or_respond, [True, False]))
+    wait_until(lambda: not results, "the result is freed")
+    assert failed.value.__traceback__
+
+
+def test_quota_error_of_a_read_does_not_mean_that_the_bucket_is_full(memory):
+    bucket = objects.BucketFiles("s3://bucket")
+    bucket._s3 = Mock(head=Mock(side_effect=OSError("<Code>RequestQuotaExceeded</Code>")))
+    with pytest.raises(TierIo, match="RequestQuotaExceeded"):
+        bucket.exists("name")
+
+
+def test_unreadable_bundle_is_an_error_with_the_default_endpoint(monkeypatch, tmp_path):
+    """Reading the bundle sends no request."""
+    for name in "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT":
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "missing.pem"))
+    with pytest.raises(shared.Misconfigured, match="cannot read AWS_CA_BUNDLE"):
+        objects.read_ca_bundle()
+
+
+def find_trusted_file(**variables):
+    """Return the `verify` that botocore gets with these variables. No request is sent."""
+    with local_aws_environment("http://127.0.0.1:1"), pytest.MonkeyPatch.context() as patch:
+        patch.delenv("SSL_CERT_DIR", raising=False)
+        for name, path in variables.items():
+            patch.setenv(name, str(path))
+        patch.setattr(uploads, "Session", session := Mock())
+        assert uploads.BucketUploads("s3://bucket")._client
+    return session().create_client.call_args.kwargs["verify"]
+
+
+def test_host_without_authorities_keeps_those_of_botocore(tmp_path):
+    assert find_trusted_file(SSL_CERT_FILE=tmp_path / "missing.pem") is None
+
+
+def test_bundle_adds_to_the_authorities_of_the_host(tmp_path):
+    for name in "host", "site":
+        (tmp_path / name).write_text(f"-----BEGIN CERTIFICATE-----{name}-----END CERTIFICATE-----")
+    trusted = find_trusted_file(SSL_CERT_FILE=tmp_path / "host", AWS_CA_BUNDLE=tmp_path / "site")
+    assert sorted(re.findall("host|site", Path(trusted).read_text())) == ["host", "site"]
+
+
+def test_uploads_of_minio_are_listed_without_a_prefix():
+    prefixes = []
+
+    class Handler(BaseHTTPRequestHandler):
+        server_version = "MinIO"
+
+        def do_GET(self):
+            prefixes.append(prefix := parse_qs(urlsplit(self.path).query).get("prefix", [""])[0])
+            rows = "" if prefix else f"<Upload><Key>{UPLOAD}</Key><UploadId>7</UploadId></Upload>"
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(f"<Result>{rows}</Result>".encode())
+
+        def log_message(self, *_):
+            pass
+
+    with serve(Handler):
+        bucket = uploads.BucketUploads("s3://bucket/kv")
+        assert [each.key for _ in range(2) for each in bucket.list_incomplete()] == [UPLOAD] * 2
+    assert prefixes == ["kv/", "", ""]

@@ -6,6 +6,7 @@ They run on the CPU, or on a GPU with `make gpu`.
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable
 from threading import Thread
 from typing import Any
@@ -16,15 +17,17 @@ pytest.importorskip("torch")
 
 import torch
 
+from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierFull, TierIo, TierLost
 from pinfold.backends.tiers import hbm
 from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.hbm import CpuCopyEngine, HbmTier
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
-from pinfold.core.ids import Tier
+from pinfold.core.ids import SLOT_BYTES, Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
+from pinfold.testing.tiers.suite import seal_sample
 from tests.support.executor_harness import wait_for_completions
 from tests.support.waiting import wait_until
 
@@ -170,3 +173,43 @@ def test_hbm_tier_supports_concurrent_reads_and_writes() -> None:
     for thread in threads:
         thread.join()
     assert errors == []
+
+
+def test_erasure_spares_freed_slots_that_a_device_write_has_reused() -> None:
+    tier = HbmTier(4, DEVICE)
+    old, new = (make_sample(n, (9_000, 100), slots=(2, 0, 3, 1), tier=Tier.HBM) for n in (1, 2))
+    TierConformance.put(tier, old)
+    tier.release(old.instance)
+    blocks = [torch.tensor(list(each), dtype=torch.uint8, device=DEVICE) for each in new.data]
+    snapshot = tier.snapshot_blocks([[block] for block in blocks])
+    assert snapshot is not None
+    tier.write(new.instance, new.spec, (0, 1), new.checksums, snapshot[0])
+    assert seal_sample(tier, new) == new.manifest
+    tier.erase_freed()
+    TierConformance.assert_readable(tier, new)
+
+
+def test_checksum_of_a_large_block_needs_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hbm, "STAGING_BYTES", 2 * SLOT_BYTES)
+    tier = HbmTier(1, DEVICE)
+    block = torch.ones(5 * SLOT_BYTES, dtype=torch.uint8, device=DEVICE)
+    batch_slots = []
+    add_up = torch.Tensor.sum
+
+    def record_and_add_up(products: Any, axis: int) -> Any:
+        batch_slots.append(len(products))
+        return add_up(products, axis)
+
+    monkeypatch.setattr(torch.Tensor, "sum", record_and_add_up)
+    snapshot = tier.snapshot_blocks([[block]])
+    assert snapshot is not None
+    assert snapshot[1] == compute_checksums(DEVICE_CHECKSUM, [b"\1" * len(block)])
+    assert batch_slots == [2, 2, 1]
+
+
+def test_closed_tier_frees_its_device_memory() -> None:
+    tier = HbmTier(1, DEVICE)
+    memory = weakref.ref(tier._slab.untyped_storage())
+    assert memory() is not None
+    tier.close()
+    assert memory() is None

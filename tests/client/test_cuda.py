@@ -7,6 +7,7 @@ import asyncio
 from concurrent.futures import wait
 from itertools import accumulate
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -457,3 +458,70 @@ def test_only_neighbors_in_one_storage_are_merged():
 def test_kernels_run_on_the_device_of_their_tensors(gpu, device, current):
     with tensors.select_device(torch.device(device)):
         assert torch.cuda.current_device() == current
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (torch.OutOfMemoryError(), True),
+        (RuntimeError("MPS backend out of memory"), True),
+        (RuntimeError("an illegal memory access"), False),
+        (ValueError("the prompt 'out of memory' is too short"), False),
+    ],
+)
+def test_only_errors_of_a_device_mean_that_it_is_out_of_memory(error, expected):
+    assert tensors.is_out_of_memory(error) == expected
+
+
+def test_next_staging_allocation_reuses_the_window(gpu, monkeypatch):
+    monkeypatch.setattr(tensors, "WINDOWS", tensors.WindowPool({16: 1}))
+    streams = tensors.Streams([make_zero_tensor_on_gpu()])
+    first = streams.allocate_staging(16)
+    assert streams.allocate_staging(16).data_ptr() == first.data_ptr()
+    streams.release_staging()
+
+
+def test_consecutive_reads_pin_one_window(gpu, monkeypatch):
+    monkeypatch.setattr(tensors, "WINDOWS", tensors.WindowPool({2 * KV.nbytes: 1}))
+    monkeypatch.setattr(
+        tensors, "allocate_host_bytes", allocate := Mock(wraps=tensors.allocate_host_bytes)
+    )
+    with LocalCache("8MiB") as cache:
+        cache.put_cache(make_key(1), list(KV))
+        assert [load_and_verify(cache, 1) for _ in range(2)] == [Tier.DRAM] * 2
+    assert allocate.call_count == 1
+
+
+def test_strided_host_tensor_is_copied_without_a_window(monkeypatch):
+    monkeypatch.setattr(tensors.Streams, "allocate_staging", None)
+    strided = KV[:, :, :, :30]
+    [view] = tensors.download_blocks([[strided]], lambda size: memoryview(bytearray(size)))
+    assert bytes(view) == strided.numpy().tobytes()
+
+
+def test_negated_view_is_stored_with_its_values():
+    with LocalCache("8MiB") as cache:
+        cache.put_cache(make_key(1), list(torch._neg_view(KV)))
+        assert b"".join(cache.get_cache(make_key(1)).data) == (-KV).numpy().tobytes()
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"), [([3], [3]), ([9], [8]), ([3, 5], [3, 5]), ([8, 0], [8, 0])]
+)
+def test_each_tensor_gets_a_view_of_at_most_its_size(sizes, expected):
+    parts = [torch.zeros(size, dtype=torch.uint8) for size in sizes]
+    pairs = tensors.split_bytes_by_tensor_sizes(torch.zeros(8, dtype=torch.uint8), parts)
+    assert [view.nbytes for view, _ in pairs] == expected
+
+
+def test_merged_view_of_tensors_that_require_grad_is_writable():
+    memory = torch.zeros(8, requires_grad=True)
+    [merged] = tensors.merge_adjacent_tensors([memory[:4], memory[4:]])
+    merged.fill_(1)
+    assert memory.tolist() == [1] * 8
+
+
+@pytest.mark.parametrize("tensor", [KV.to("meta"), torch.eye(2).to_sparse(), KV[:, :1]])
+def test_pool_must_be_dense_and_contiguous(tensor):
+    with pytest.raises(ValueError, match="must be a dense, contiguous tensor"):
+        tensors.TensorPool(tensor)
