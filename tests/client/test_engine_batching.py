@@ -113,6 +113,21 @@ def test_hung_node_costs_all_queued_loads_one_timeout():
         assert all(batcher.load(shards, succeed))
 
 
+def test_load_from_a_stalled_source_makes_no_call():
+    shards = make_prompt(1, ranks=1)
+    with make_batcher(1) as batcher:
+        batcher.load(shards, time_out)
+        assert record(batcher.load, shards) == ([], [False])
+
+
+def test_timeouts_of_two_nodes_do_not_stall_one_that_responded_in_between():
+    healthy = make_prompt(1, ranks=1, source="healthy")
+    with make_batcher(1) as batcher:
+        for source in "n1", "n2":
+            batcher.load(make_prompt(1, ranks=1, source=source), time_out)
+            assert batcher.load(healthy, succeed) == [True]
+
+
 @pytest.mark.parametrize("kind", ["load", "store"])
 def test_transfer_stops_at_a_timeout_and_not_at_a_refusal(kind):
     shards = make_prompt(64)

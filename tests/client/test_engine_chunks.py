@@ -3,7 +3,8 @@
 import os
 import socket
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.support.waiting import wait_until
 
 SIZE = 4_096
 KEYS = [Key("t", "m", "r", Layout(), str(number), 1) for number in range(4)]
+IDS = list(map(group_id, KEYS))
 
 
 @pytest.fixture(name="cache")
@@ -199,3 +201,68 @@ def test_engine_chunk_list_is_bounded_and_reports_dropped_chunks(make_engine, ca
         cache.evict_cache(KEYS[3])
         inventory.drop_missing_chunks()
         assert removed == [0, 3]
+
+
+@contextmanager
+def make_lookups_time_out(cache, chunks):
+    with pytest.MonkeyPatch.context() as patch:
+        for method in "locate", "locate_chain":
+            patch.setattr(cache, method, raise_deadline_reached)
+        yield
+    wait_until(lambda: not chunks.is_directory_down, "the outage has ended")
+
+
+def wait_for_releases(chunks):
+    """The engine must have one thread."""
+    chunks.submit(bool).result()
+
+
+def test_only_lookups_that_may_have_pinned_cost_a_release(make_engine, cache, monkeypatch):
+    monkeypatch.setattr(cache, "release_request", release := Mock(wraps=cache.release_request))
+    chunks = make_engine(threads=1)
+    chunks.store(make_random_chunks(KEYS[:2]))
+
+    def serve(request, groups):
+        chunks.begin(request)
+        chunks.locate([groups], request, chain=True)
+        chunks.end(request)
+
+    chunks.locate([IDS], chain=True)
+    serve("miss", IDS[2:])
+    serve("partial hit", IDS)
+    with make_lookups_time_out(cache, chunks):
+        serve("timeout", IDS)
+        serve("known routes", IDS)
+    wait_for_releases(chunks)
+    assert [each.args for each in release.call_args_list] == [("partial hit",), ("timeout",)]
+    assert chunks.take_counts() == {"stored": 2, "DeadlineReached": 1}
+
+
+def test_request_can_pin_again_after_a_release(make_engine, cache):
+    chunks = make_engine(threads=1)
+    chunks.store(make_random_chunks())
+    chunks.begin("r")
+    for _ in range(2):
+        chunks.find(KEYS, 4 * SIZE, "r")
+        assert cache.status().holds == 4
+        chunks.release("r")
+        wait_for_releases(chunks)
+        assert cache.status().holds == 0
+
+
+def test_pins_count_as_progress(make_engine, cache):
+    chunks = make_engine()
+    chunks.store(make_random_chunks())
+    chunks.begin("r")
+    chunks.pin(cache.locate_chain(KEYS), "r")
+    assert chunks.answered_keys == len(KEYS)
+
+
+def test_no_chunk_is_assumed_to_be_missing_during_an_outage(make_engine, cache):
+    """The engine would copy the chunk for a store that cannot succeed."""
+    chunks = make_engine()
+    chunks.link(KEYS)
+    assert chunks.peek_before_store(IDS[:1]) == [False]
+    with make_lookups_time_out(cache, chunks):
+        assert chunks.peek(IDS) is None
+        assert chunks.peek_before_store(IDS[1:2]) is None

@@ -73,6 +73,12 @@ def test_pins_cover_the_window_first_and_stay_within_the_limit(cache, shared):
     wait_until(lambda: not cache.status().holds, "the pins are released")
 
 
+def test_hit_that_the_engine_already_has_pins_no_window(cache, shared):
+    store(cache, CHAIN + WINDOWED)
+    assert look_up(shared, HYBRID, local_tokens=len(CHAIN)).hit_tokens == len(CHAIN)
+    assert not cache.status().holds
+
+
 def test_rest_of_the_prompts_window_is_renewed_but_no_probed_one(cache, shared):
     """The request's store skips that rest, so nothing else would renew it."""
     probed = WINDOWED[3]
