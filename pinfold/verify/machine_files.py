@@ -85,11 +85,22 @@ class _Module:
             value = self._names[expression.id]
             if argument:
                 return not self._is_skipped(argument, value)
-            return not (isinstance(value, dict) and self._find_skipped_key(value))
+            return not self._has_skipped_option(value)
         is_given = bool(self._given.get(argument) if argument else self._names.get("check_options"))
         if argument in ("deadlocks", "initial_states"):
             return is_given
         return is_given and self.source.is_evaluated_at_load(expression)
+
+    def _has_skipped_option(self, value: Any) -> bool:
+        """Search a dictionary of options, its items as pairs, or a list of either."""
+        match value:
+            case dict():
+                return bool(self._find_skipped_key(value))
+            case (str(key), option):
+                return bool(self._find_skipped_key({key: option}))
+            case list() | tuple():
+                return any(map(self._has_skipped_option, value))
+        return False
 
     def _find_skipped_key(self, options: dict[Any, Any]) -> str | None:
         for key, value in options.items():

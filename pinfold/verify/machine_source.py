@@ -40,7 +40,9 @@ class MachineSource:
         }
         # The variables of these are gone once the module has loaded, like those under `__main__`.
         local_scopes = [each for each in program if self._has_check_in_own_scope(each)]
-        self._main = _add_called_functions([*guarded, *local_scopes], self._functions)
+        # A loop's variables keep only their last values.
+        loops = _walk(each for each in program if self._is_loop_of_checks(each))
+        self._main = _add_called_functions([*guarded, *local_scopes, *loops], self._functions)
         checks = _walk(each for each in ast.walk(tree) if self._is_check(each))
         skipped = {*guarded, *checks}
         self._loaded = [each for each in ast.walk(tree) if each not in skipped]
@@ -98,6 +100,11 @@ class MachineSource:
             case ast.Call(ast.Name(name)) if name in self._functions:
                 return any(map(self._is_check, ast.walk(self._functions[name])))
         return isinstance(node, _COMPREHENSIONS) and any(map(self._is_check, ast.walk(node)))
+
+    def _is_loop_of_checks(self, node: ast.AST) -> bool:
+        return isinstance(node, ast.For) and any(
+            self._is_check(each) or self._has_check_in_own_scope(each) for each in ast.walk(node)
+        )
 
     def _iter_arguments(self, call: ast.Call) -> Iterator[tuple[str, ast.expr]]:
         for expression in call.args[_INVARIANTS_POSITION:]:

@@ -88,6 +88,11 @@ def test_imported_property_is_refused_too(check, monkeypatch):
         (guard("check_machine(successors=successors, initial_states=[5])"), "initial_states=[5]"),
         (f"result = {CHECK}, invariants, goal=is_two)", "goal=is_two"),
         (f"def main(): {CHECK}, goal=is_two)\nmain()", "goal=is_two"),
+        (f"for f in [is_two, is_small]: {CHECK}, [f])", "invariants=is_two"),
+        (f"for f in [is_two, is_small]:\n    g = f\n    {CHECK}, [g])", "invariants=is_two"),
+        (f"def run(g): {CHECK}, [g])\nfor f in [is_two, is_small]: run(f)", "invariants=is_two"),
+        ("pairs = [('goal', is_two)]\n" + guard(f"{CHECK}, **dict(pairs))"), "**pairs"),
+        ("runs = [{}, {'goal': is_two}]\n" + guard(f"for kw in runs: {CHECK}, **kw)"), "**runs"),
         (f"def run(**kw): {CHECK}, **kw)\n" + guard("run(goal=is_two)"), "goal=is_two"),
         ("def more(): return {'goal': is_two}\n" + guard(f"{CHECK}, **more())"), "**more()"),
         (
@@ -158,6 +163,11 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         "initial_state = (0, 0)\nINITIAL_STATE_2 = [1]\ninitial_status = ('idle',)",
         "CONFIG = {'initial_state': [1]}",
         f"results = [{CHECK}, [each]) for each in invariants]",
+        f"for each in invariants: {CHECK}, [each])",
+        f"for each in [is_two, is_small]: pass\n{CHECK}, [each])",
+        "runs = [{}, {'max_states': 9}]\n" + guard(f"for kw in runs: {CHECK}, **kw)"),
+        "pairs = [('goal', is_two)]\ncheck_options = dict(pairs)\n"
+        + guard(f"{CHECK}, **dict(pairs))"),
         guard(f"print(all({CHECK}, [each]).passed for each in invariants))"),
         guard(f"for number, each in enumerate(invariants, 1): {CHECK}, [each])"),
         f"def run(checks=invariants, *, deadlocks=False): {CHECK}, checks, deadlocks=deadlocks)\n"
