@@ -100,3 +100,8 @@ def _test_round_trip(copier: DeviceCopier, lengths: tuple[int, int]) -> None:
         raise DevicePathError("the device's checksum differs from the host's")
     if host.tobytes() != data:
         raise DevicePathError("a block has changed in an upload and a download")
+    # A reused buffer may still have those bytes from the upload, but never in the memory's order.
+    in_order = Segments(memory.data_ptr() + np.array([0, lengths[0]]), pack_bounds(lengths))
+    copier.download([BlockCopy(block.host, in_order)])
+    if host.tobytes() != data[lengths[0] :] + data[: lengths[0]]:
+        raise DevicePathError("a download does not read the device's memory")

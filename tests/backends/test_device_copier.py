@@ -259,6 +259,12 @@ def break_checksums(patch):
     patch.setattr(buffer, "CONSTANTS", buffer.CONSTANTS ^ 1)
 
 
+def skip_gathering(patch):
+    from pinfold.backends.device import kernels
+
+    patch.setattr(kernels, "gather_blocks", lambda batch: None)
+
+
 def skip_verification(patch):
     from pinfold.backends.device import kernels
 
@@ -299,6 +305,7 @@ def remove_triton(patch):
         (report_intact_blocks_as_damaged, "checksum differs"),
         (report_damaged_blocks_as_intact, "checksum differs"),
         (download_only_checksums, "a block has changed"),
+        (skip_gathering, "does not read the device's memory"),
         (remove_triton, "import of triton"),
     ],
 )
