@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import cycle
-from threading import Barrier, Event
+from threading import Barrier, Event, Thread
 
 import pytest
 
@@ -313,3 +313,90 @@ def test_one_probe_per_source_writes_no_block_and_fails_no_load(make_worker, pas
     wait_until(lambda: not worker.pipeline._running, "the probes end")
     assert sorted(worker.take_times()) == [("a", 2, 120), ("b", 1, 60)]
     assert (worker.load([1]).result(), worker.list_loaded_blocks()) == (True, [1])
+
+
+def test_batch_with_one_missing_shard_writes_no_block(make_worker):
+    worker = make_worker(threads=1, rows=16)
+    assert (worker.load([0, STORED]).result(), worker.list_loaded_blocks()) == (False, [])
+    assert worker.transfers.take_counts()["loaded"] == 1
+
+
+def test_engine_waits_until_the_last_write_of_a_dropped_load_has_ended():
+    job = WorkerJob("request", True, None)
+    waits = []
+    call_before(job._changed, "wait", waits.append)
+    engine = Thread(target=job.wait_for_writes, daemon=True)
+    with job.write_blocks():
+        with job.write_blocks():
+            job.is_dropped = True
+            engine.start()
+            wait_until(lambda: waits or not engine.is_alive(), "the engine waits")
+        wait_until(lambda: len(waits) == 2 or not engine.is_alive(), "the engine is woken")
+        assert engine.is_alive()
+    wait_until(lambda: not engine.is_alive(), "the engine continues")
+
+
+class DirectPath:
+    """Stands in for a worker's device path. The `shared` shards are in this host's memory."""
+
+    def __init__(self, worker, shared):
+        worker.transfers.direct = self
+        self._layer = worker.layer
+        self._shared = shared
+        self.batches = []
+        self.followed = []
+        self.follow_nodes = self.followed.append
+
+    def has_local_node(self):
+        return bool(self._shared)
+
+    def load(self, shards, _template):
+        numbers = [shard.chunk[0] for shard in shards]
+        self.batches.append(numbers)
+        for n in set(numbers).intersection(self._shared):
+            self._layer[n] = n + 1
+        return [n in self._shared for n in numbers]
+
+    def close(self):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("shared", "batches"), [([], []), ([0, 2, 3], [[0, 1, 2], [3, 4]])], ids=["remote", "mixed"]
+)
+def test_shards_outside_shared_memory_take_the_window(make_worker, monkeypatch, shared, batches):
+    monkeypatch.setattr(loads, "DIRECT_BATCH_BYTES", 3 * SIZE)
+    worker = make_worker(threads=1, rows=2)
+    direct = DirectPath(worker, shared)
+    assert worker.load(range(5)).result()
+    assert (worker.list_loaded_blocks(), direct.batches) == (list(range(5)), batches)
+    assert (worker.job.size_bytes, worker.transfers.take_counts()) == (5 * SIZE, {"loaded": 5})
+    assert len(direct.followed) == 5 - len(shared), "each fetch reports this host's nodes"
+
+
+def test_direct_load_reports_its_rate(make_worker, pass_time):
+    worker = make_worker(threads=1, rows=2)
+    call_before(DirectPath(worker, [0, 1]), "load", lambda _: pass_time(3))
+    assert worker.load([0, 1]).result()
+    assert worker.take_times() == [("a", 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("template", "is_dropped"), [(None, False), (TEMPLATE, True)], ids=["no keys", "dropped"]
+)
+def test_direct_load_that_may_not_write_fails(make_worker, template, is_dropped):
+    worker = make_worker(threads=1, rows=2)
+    DirectPath(worker, [0])
+    job = WorkerJob("request", True, None, is_dropped=is_dropped)
+    assert worker.pipeline.start(job, template, list_shards([0])).result() is False
+    assert worker.list_loaded_blocks() == []
+
+
+def test_direct_load_starts_no_batch_after_a_failure(make_worker, monkeypatch):
+    monkeypatch.setattr(loads, "DIRECT_BATCH_BYTES", SIZE)
+    worker = make_worker(threads=2, rows=2)
+    call_before(DirectPath(worker, [0, 1]), "load", lambda batch: 1 / batch[0].chunk[0])
+    with StepEnd() as busy:
+        worker.transfers.load_threads.submit(busy.wait)  # so the two batches run in turn
+        assert isinstance(worker.load([0, 1]).exception(WAIT_S), ZeroDivisionError)
+    assert worker.list_loaded_blocks() == []

@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from threading import Event, Semaphore
+from unittest.mock import Mock
 
 import pytest
 
@@ -186,3 +187,33 @@ def test_timeout_of_a_store_begins_after_its_step(worker, monkeypatch):
         monkeypatch.setattr(stores, "monotonic", lambda: unanswered.started_s + 3_600)
         assert unanswered.steps[0].result(WAIT_S) is False
     assert worker.finish() == [1]
+
+
+def test_store_counts_the_bytes_that_it_has_copied(worker):
+    job = worker.store(range(3))
+    assert (worker.finish(), job.size_bytes) == ([0, 1, 2], 3 * SIZE)
+
+
+def test_partly_filled_chunk_is_not_stored(worker):
+    worker.copier.permits.release()
+    job = WorkerJob("request", False, None)
+    worker.pipeline.start(job, TEMPLATE, [Shard(b"\0", 0, Piece(0, 0, []))])
+    worker.pipeline.skip_cached(job, {})
+    with pytest.raises(ValueError, match="partly filled chunk"):
+        job.steps[0].result(WAIT_S)
+    assert worker.finish() == []
+
+
+@pytest.mark.parametrize(("is_pinned", "lengths"), [(True, [3, 3, 2]), (False, [])])
+def test_device_path_gets_several_shards_but_only_for_a_pinned_window(
+    worker, monkeypatch, is_pinned, lengths
+):
+    monkeypatch.setattr(stores, "DIRECT_COPY_BYTES", 3 * SIZE)
+    monkeypatch.setattr(worker.window, "is_pinned", is_pinned)
+    worker.transfers.direct = direct = Mock()
+    direct.download.return_value = None  # which leaves the shards to the copier
+    worker.pipeline.close()
+    worker.pipeline = StorePipeline(worker.transfers, worker.copier, BLOCKS, 600_000)
+    worker.store(range(BLOCKS))
+    assert worker.finish() == list(range(BLOCKS))
+    assert [len(call.args[0]) for call in direct.download.call_args_list] == lengths

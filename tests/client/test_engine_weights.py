@@ -318,3 +318,14 @@ def test_checksum_sees_every_byte_of_every_weight(monkeypatch):
             weight.data[tuple(position)] += 1
             seen.append(weight_checksum.compute_weight_checksum([model]))
     assert len(set(seen)) == 1 + 24 + 12 + 4 + 1 + 2
+
+
+@pytest.mark.parametrize("checksum", [A, B, None], ids=["equal", "other", "unknown"])
+def test_postponed_comparison_accepts_the_kv_only_of_equal_weights(identity, checksum):
+    tracker = WeightTracker(identity, A)
+    tracker.record_update("reload_weights")
+    tracker.record_computation()
+    tracker.compare_postponed(checksum)
+    assert (identity.name == SHARED) == (checksum == A)
+    tracker.compare_checksum(A)
+    assert (identity.name == SHARED) == (checksum == A)

@@ -267,3 +267,10 @@ def test_self_test_names_the_layer_that_is_copied_wrongly(select_views, wrong):
     )
     assert found == wrong
     assert all(torch.equal(layers[name], before[name]) for name in layers)
+
+
+@pytest.mark.parametrize("outside", [-1, BLOCKS])
+def test_piece_with_one_block_outside_the_cache_has_no_addresses(outside):
+    copier = CpuCopier([make_layers("cpu")], PER_CHUNK)
+    with pytest.raises(IndexError, match="outside the KV cache"):
+        copier.describe_blocks(Piece(0, 0, [3, outside]))

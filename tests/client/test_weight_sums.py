@@ -12,6 +12,7 @@ torch = pytest.importorskip("torch", reason="needs torch: make torch")
 
 import numpy as np  # noqa: E402
 
+from pinfold.backends.device import TRIAL_VARIABLE  # noqa: E402
 from pinfold.engines.identity import tensor_checksums  # noqa: E402
 from pinfold.engines.identity.weight_checksum import compute_weight_checksum  # noqa: E402
 from tests.support.cuda_double import IS_REAL  # noqa: E402
@@ -137,3 +138,15 @@ def test_engine_downloads_only_the_sums_of_an_8b_model():
     with OperationLog() as log:
         compute_weight_checksum([model])
     assert 0 < log.downloaded_bytes < sum(each.nbytes for each in weights) / 8_000
+
+
+@pytest.mark.parametrize("is_turned_off", [False, True], ids=["other device", "turned off"])
+def test_kernel_is_tried_only_where_it_is_turned_on(monkeypatch, caplog, is_turned_off):
+    use_checksum_method(monkeypatch, "torch")
+    if is_turned_off:
+        monkeypatch.setattr(tensor_checksums, "KERNEL_DEVICES", {DEVICE.type})
+        monkeypatch.delenv(TRIAL_VARIABLE)
+    monkeypatch.setitem(sys.modules, "pinfold.engines.identity.weight_sums", None)
+    with caplog.at_level(logging.INFO, "pinfold"):
+        check_sums(draw_spans(0))
+    assert "slower without Triton" not in caplog.text
