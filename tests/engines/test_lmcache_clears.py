@@ -96,6 +96,16 @@ def test_each_clear_starts_an_empty_private_cache(manager, server, keys, force):
         assert lookup_and_lock(cleared, keys) == load_chunks(cleared, keys, [target]) == [False]
 
 
+def test_clear_also_drops_the_chunks_of_another_connector(manager, server):
+    from lmcache.v1.distributed.api import ObjectKey
+
+    unchecked = [ObjectKey(bytes(32), "m", 0)]
+    cleared = server()
+    assert store_chunks(cleared, unchecked, [make_memory_object()]) == SIZE
+    manager.clear()
+    assert lookup_and_lock(cleared, unchecked) == [False]
+
+
 def test_clear_leaves_the_shared_chunks_to_other_servers(manager, server, adapter, caplog):
     earlier, later = make_prompt_keys(2, ranks=1)
     cleared = server()
