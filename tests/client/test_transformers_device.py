@@ -5,6 +5,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from importlib.util import find_spec
 from itertools import accumulate, pairwise
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,13 +14,16 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 
 import torch
 
-from pinfold import Key, Layout, LocalCache
+from pinfold import CallFailed, Key, Layout, LocalCache
 from pinfold.backends import tensors
 from pinfold.backends.device import TRIAL_VARIABLE, availability
 from pinfold.backends.tiers import hbm
+from pinfold.core.client.calls import Failed
+from pinfold.core.errors import Refusal
 from pinfold.core.runs import RECOMMENDED_RUN
 from pinfold.engines.outage import KnownChunks
 from pinfold.engines.transformers import packing, transfers
+from pinfold.system import gil
 from tests.client.test_cuda import injects_faults
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     PROMPT,
@@ -386,3 +390,112 @@ def test_pack_ends_with_a_run(monkeypatch):
 def test_batch_is_limited_by_its_bytes_and_by_a_run(bytes_max, length):
     chunks = [[torch.zeros(10, dtype=torch.uint8)]] * 100
     assert transfers._split_into_batches(chunks, bytes_max)[0] == slice(0, length)
+
+
+def test_pack_is_copied_in_the_widest_words(monkeypatch):
+    layer = [torch.zeros(1, 1, 4, 8, dtype=torch.bfloat16)] * 2
+    packer = packing.Packer([layer], [0, 4], torch.device("cpu"))
+    sizes = []
+    monkeypatch.setattr(torch.Tensor, "copy_", lambda target, _: sizes.append(target.itemsize))
+    packer.pack(range(1))
+    assert sizes == [8, 8]
+
+
+def test_layers_without_a_whole_chunk_store_nothing(gpu, cache):
+    prompt = make_small_prompt(cache)
+    prompt.transfers.store_kv(prompt.chain, 0, prompt.upload(), [0])
+    assert (prompt.load(prompt.make_empty_layers()), prompt.failures) == (0, [])
+
+
+def test_hbm_tier_gets_whole_packs(gpu, monkeypatch):
+    limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
+    for name in "BATCH_BYTES_MAX", "STORE_BYTES_MIN":
+        monkeypatch.setattr(transfers, name, 8_192)
+    lengths = []
+    run_requests = LocalCache._run_requests
+
+    def record_length(cache, requests, timeout_ms):
+        lengths.append(len(requests))
+        return run_requests(cache, requests, timeout_ms)
+
+    monkeypatch.setattr(LocalCache, "_run_requests", record_length)
+    with LocalCache("16MiB", hbm="16MiB") as cache:
+        prompt = make_small_prompt(cache)
+        prompt.check_round_trip()
+    assert lengths == [4] * 6
+    assert prompt.transfers.name_source(prompt.chain).endswith(" HBM")
+
+
+def test_load_ends_at_a_gap_before_chunks_of_another_tier(gpu, monkeypatch):
+    limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
+    with LocalCache("16MiB", hbm="16MiB") as cache:
+        prompt = make_small_prompt(cache)
+        prompt.transfers.store_kv(prompt.chain, 0, prompt.layers, prompt.bounds[:3])
+        prompt.transfers.store_kv(prompt.chain, 4, prompt.upload(), prompt.bounds[:5])
+        routes = prompt.transfers.find_each(prompt.chain[:8])
+        tiers = [route and route.tier.name for route in routes]
+        assert tiers == ["DRAM"] * 2 + [None] * 2 + ["HBM"] * 4
+        assert (
+            prompt.transfers.load_kv(prompt.chain, prompt.make_empty_layers(), prompt.bounds) == 2
+        )
+
+
+def test_hbm_tier_of_another_device_is_read_through_windows(gpu, monkeypatch):
+    fetchers = record_fetches(monkeypatch)
+    with LocalCache("16MiB", hbm="16MiB", device="cpu") as cache:
+        prompt = make_small_prompt(cache)
+        prompt.store(prompt.layers)
+        assert prompt.load(prompt.make_empty_layers()) == len(prompt.chain)
+        assert prompt.transfers.name_source(prompt.chain).endswith(" HBM")
+    assert fetchers
+
+
+def test_kernels_are_not_compiled_without_a_node_on_this_host(gpu, cache, monkeypatch):
+    monkeypatch.setattr(transfers, "list_local_nodes", lambda _: [])
+    monkeypatch.setattr(transfers, "get_device_copier", None)
+    make_small_prompt(cache).check_round_trip()
+
+
+@pytest.mark.parametrize(("cores", "windows"), [(None, 2), (64, 6)])
+def test_load_takes_one_window_more_than_cores_up_to_six(gpu, cache, monkeypatch, cores, windows):
+    limit_buffers(monkeypatch, pack_bytes=32_768, window_bytes=8_192)
+    prompt = make_small_prompt(cache)
+    prompt.store(prompt.layers)
+    keeps_gil = set()
+    record_fetches(
+        monkeypatch, lambda _: keeps_gil.add(gil.should_keep_gil(gil.PARALLEL_BYTES_MIN))
+    )
+    borrow = Mock(wraps=tensors.WINDOWS.borrow)
+    monkeypatch.setattr(tensors.WINDOWS, "borrow", borrow)
+    monkeypatch.setattr("os.cpu_count", lambda: cores)
+    assert prompt.load(prompt.make_empty_layers()) == len(prompt.chain)
+    assert (borrow.call_count, keeps_gil) == (windows, {False})
+
+
+@pytest.mark.parametrize(
+    ("reasons", "is_late", "is_outage"),
+    [
+        ([], True, False),
+        (["Overloaded"], False, False),
+        (["Overloaded"], True, True),
+        (["Overloaded", "Unreachable"], False, True),
+    ],
+    ids=["late hit", "prompt refusal", "late refusal", "one unanswered"],
+)
+def test_only_a_late_or_unanswered_miss_ends_the_stores(
+    cache, monkeypatch, reasons, is_late, is_outage
+):
+    prompt = make_small_prompt(cache)
+    prompt.store(prompt.layers)
+    clock = Mock(return_value=0)
+    load = KnownChunks.load
+
+    def load_and_fail(known, targets, timeout_ms):
+        clock.return_value += is_late * timeout_ms
+        failed = [CallFailed(Failed(Refusal(reason), definite=True)) for reason in reasons]
+        return load(known, targets, timeout_ms)[: len(targets) - len(failed)] + failed
+
+    monkeypatch.setattr(KnownChunks, "load", load_and_fail)
+    monkeypatch.setattr(transfers, "monotonic_ms", clock)
+    assert prompt.load(prompt.layers) == len(prompt.chain) - len(reasons)
+    assert (len(prompt.failures), prompt.transfers.can_store) == (is_outage, not is_outage)
