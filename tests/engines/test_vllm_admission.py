@@ -92,6 +92,19 @@ def test_request_loads_at_most_three_quarters_of_the_pool(start, windows, chunks
     assert start(windows).admission.tokens_max == chunks * CHUNK_TOKENS
 
 
+@pytest.mark.parametrize(("vllm_chunks", "chunks"), [(None, 6), (0, 0), (2, 2), (7, 6)])
+def test_load_obeys_the_limits_of_both_the_pool_and_vllm(start, monkeypatch, vllm_chunks, chunks):
+    from pinfold.engines.vllm.paths import PoolPath
+
+    monkeypatch.setattr("pinfold.engines.vllm.paths.Renewals", Mock())
+    manager = start().manager
+    manager.secondary_tiers = [Mock()]
+    config = SimpleNamespace(kv_group_configs=make_groups(FULL))
+    path = PoolPath(SimpleNamespace(manager=manager, config=config), Mock())
+    vllm_limit = vllm_chunks and vllm_chunks * CHUNK_TOKENS
+    assert path.limit_load(0, vllm_limit) == chunks * CHUNK_TOKENS
+
+
 def test_hits_take_turns_in_their_order_and_misses_pass(start):
     queue = start()
     queue.add_hits("aaaa", "bbbb", "c")

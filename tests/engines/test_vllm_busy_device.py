@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from threading import Event
 
 import pytest
 
@@ -112,6 +113,29 @@ def test_flush_of_a_load_does_not_wait_for_the_device(engine, device):
     call_in_thread(lambda: worker.wait({job_id}))
     step.set()
     assert (job.steps[0].result(WAIT_S), device.uploaded) == (False, [])
+
+
+def test_flush_of_a_load_outlasts_its_copy_in_flight(engine, monkeypatch):
+    """vLLM gives the blocks to another request as soon as the flush returns."""
+    is_copying, may_end = Event(), Event()
+
+    def copy_slowly(*_):
+        is_copying.set()
+        may_end.wait()
+
+    copier = "pinfold.engines.transfer.paged.CpuCopier"
+    monkeypatch.setattr(f"{copier}.copy_blocks_from_host", copy_slowly)
+    monkeypatch.setattr("pinfold.engines.vllm.worker.FLUSH_WAIT_S", 0)
+    worker = engine.workers[0]._worker
+    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
+        stack.callback(may_end.set)
+        run_first_step(engine, SHORT)
+        wait_until(is_copying.is_set, "the copy has begun")
+        [(job_id, job)] = worker._jobs.items()
+        flush = thread.submit(worker.wait, {job_id})
+        wait_until(lambda: flush.done() or job._changed._waiters, "the flush ends or waits")
+        assert not flush.done()
+    flush.result()
 
 
 def test_shutdown_does_not_wait_for_the_device(engine, device):

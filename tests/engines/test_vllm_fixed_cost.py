@@ -96,3 +96,25 @@ def test_fixed_cost_is_measured_again_after_a_minute(start):
     timed.now_s += 60
     timed.fixed_s = 0.001
     assert timed.serve_repeatedly(3, 3) == [3, 3, 3]
+
+
+def serve_with_interruption(engine, monkeypatch, prompt):
+    """Serve a hit, while another request begins and ends during its load."""
+    from vllm.v1.outputs import KVConnectorOutput
+
+    assert engine.scheduler.kv_cache_manager.reset_prefix_cache()
+    request = engine.make_request(prompt)
+    name = engine.add_request(request)
+    with monkeypatch.context() as patch:
+        patch.setattr(engine, "collect_transfer_results", lambda _: KVConnectorOutput())
+        wait_until(lambda: engine.step() or request.num_computed_tokens, "the load has begun")
+        other = engine.add([])
+        wait_until(lambda: engine.step() or other not in engine.scheduler.requests, "it has ended")
+    return engine.finish(name)
+
+
+def test_load_that_another_request_interrupts_measures_no_fixed_cost(start, monkeypatch):
+    timed = start()
+    assert timed.serve_repeatedly(1, 3) == [0, 1, 1]
+    assert serve_with_interruption(timed.engine, monkeypatch, [1]) == [1]
+    assert timed.serve_repeatedly(1, 2) == [1, 0], "the third measurement is still to come"

@@ -302,3 +302,241 @@ def test_mixed_batch_on_faulty_kernels_ends_sharing_until_a_reset(start, has_fau
     assert run_request(core) == name
     core.scheduler.reset_prefix_cache()
     assert run_request(core) == "initial"
+
+
+def test_mixed_batch_on_faulty_kernels_cancels_a_postponed_comparison(start, budget):
+    from vllm.lora.request import LoRARequest
+
+    core = start(has_lora=True, has_faults=True)
+    core.call("write", 0)
+    core.add(LoRARequest("adapter", 1, "/missing"))
+    assert run_request(core) == "private"
+    budget.return_value = True
+    assert run_request(core) == "private"
+
+
+def test_engine_without_lora_ignores_the_adapter_of_a_request(start):
+    from vllm.lora.request import LoRARequest
+
+    core = start()
+    core.model_executor.calls.clear()
+    assert core.add(LoRARequest("adapter", 1, "/missing"))() == ""
+    core.scheduler.schedule()
+    assert core.model_executor.calls == []
+
+
+def test_reset_after_a_write_drops_the_connectors_transfers(start):
+    core = start()
+    core.call("write", 1)
+    core.scheduler.reset_prefix_cache()
+    run_request(core)
+    core.connector.forget_transfers.assert_called_once()
+
+
+def test_bypass_for_a_hook_is_logged_once(start, budget):
+    core = start()
+    core.workers[1].model.register_forward_hook(steer)
+    for _ in range(2):
+        core.call("apply_model")
+        run_request(core)
+    assert [line for line in core.list_warnings() if "not caching" in line] == [
+        "pinfold: not caching while Linear has a hook or a replaced forward"
+    ]
+
+
+def test_sleeping_weights_and_tables_are_not_read(start, monkeypatch):
+    core = start()
+    read_tables = Mock()
+    monkeypatch.setattr("pinfold.engines.vllm.inspection.checksum_rotary_tables", read_tables)
+    core.model_executor.sleeping_tags.add("weights")
+    core.scheduler.reset_prefix_cache()
+    assert name_next_request(core) == "private"
+    assert count_comparisons(core) == read_tables.call_count == 0
+    assert "the weights cannot be read" in core.list_warnings()[-1]
+
+
+@pytest.fixture
+def start_in_program(monkeypatch):
+    """By default, the core is like that of `vllm.LLM` with its one worker in the same process."""
+    from tests.engines import stand_in_core
+
+    def start_core(kind="EngineCore", *, has_driver=True, offload_group_size=0, **config):
+        offload = stand_in_core.OffloadConfig()
+        offload.prefetch.offload_group_size = offload_group_size
+        monkeypatch.setattr(stand_in_core, "OffloadConfig", lambda: offload)
+        if has_driver:
+            monkeypatch.setattr(stand_in_core.Executor, "driver_worker", Mock(), raising=False)
+        return type(kind, (stand_in_core.Core,), {})(monkeypatch, **config)
+
+    return start_core
+
+
+def edit_table(core):
+    core.workers[1].model.cos_sin_cache.mul_(2)
+
+
+def add_hook(core):
+    core.workers[1].model.register_forward_hook(steer)
+
+
+@pytest.mark.parametrize("edit", [edit_table, add_hook])
+def test_edit_without_a_call_makes_a_programs_engine_private(start_in_program, budget, edit):
+    budget.return_value = True
+    core = start_in_program()
+    assert (run_request(core), count_comparisons(core)) == ("initial", 0)
+    edit(core)
+    assert [run_request(core), run_request(core)] == ["private"] * 2
+    assert count_comparisons(core) == 1
+
+
+@pytest.mark.parametrize(("call", "cause"), [("", "of a trainer in this process"), ("f", "f")])
+def test_edit_without_time_for_a_checksum_renames_once(start_in_program, budget, call, cause):
+    core = start_in_program()
+    edit_table(core)
+    if call:
+        core.call(call)
+    assert run_request(core) == "private"
+    assert f"the call {cause} may change the weights" in core.list_warnings()[-1]
+    name = core.identity.name
+    run_request(core)
+    assert core.identity.name == name
+
+
+@pytest.mark.parametrize(("ranks", "name"), [(1, "initial"), (2, "private")])
+def test_changed_sample_ends_the_sharing_if_the_checksum_misses_experts(
+    start_in_program, ranks, name
+):
+    core = start_in_program(is_moe=True, data_parallel_size=ranks)
+    model = core.workers[1].model
+    model.cos_sin_cache = model.cos_sin_cache.bfloat16()  # which changes no checksum
+    assert run_request(core) == name
+
+
+def test_reset_after_an_edit_costs_one_sample_and_one_comparison(start_in_program):
+    from pinfold.engines.vllm.inspection import _sample_worker
+
+    core = start_in_program()
+    edit_table(core)
+    core.scheduler.reset_prefix_cache()
+    before = core.model_executor.calls.count(_sample_worker)
+    assert run_request(core) == "checksum"
+    assert core.model_executor.calls.count(_sample_worker) == before + 1
+    assert (run_request(core), count_comparisons(core)) == ("checksum", 1)
+
+
+@pytest.mark.parametrize("state", ["server", "worker processes", "asleep", "busy"])
+def test_request_costs_no_call_unless_a_programs_engine_is_idle_and_awake(start_in_program, state):
+    kind = "EngineCoreProc" if state == "server" else "EngineCore"
+    core = start_in_program(kind, has_driver=state != "worker processes")
+    if state == "asleep":
+        core.model_executor.sleeping_tags.add("weights")
+    elif state == "busy":
+        core.add()
+    core.model_executor.calls.clear()
+    core.add()
+    assert core.model_executor.calls == []
+
+
+@pytest.mark.parametrize(
+    ("config", "gap"),
+    [
+        ({"enable_eplb": True}, "expert load balancing"),
+        ({"offload_group_size": 1}, "the prefetching offloader"),
+    ],
+    ids=str,
+)
+def test_weights_that_vllm_moves_are_shared_until_an_unknown_call(start_in_program, config, gap):
+    core = start_in_program(**config)
+    table = core.workers[1].model.cos_sin_cache
+    table.mul_(2)
+    assert (run_request(core), count_comparisons(core)) == ("initial", 0)
+    table.div_(2)
+    core.call("write", 0)
+    assert run_request(core) == "private"
+    assert gap in core.list_warnings()[-1]
+
+
+@pytest.mark.parametrize(
+    ("function", "error", "name"),
+    [
+        ("sample_weights", "cannot sample the weights", "initial"),
+        ("find_foreign_code", "cannot look for hooks", "private"),
+        ("checksum_rotary_tables", "cannot compute a checksum of the rotary tables", "private"),
+    ],
+)
+def test_failed_inspection_is_logged_and_fails_no_request(
+    start_in_program, monkeypatch, function, error, name
+):
+    core = start_in_program()
+    failure = Mock(side_effect=RuntimeError("out of memory"))
+    monkeypatch.setattr(f"pinfold.engines.vllm.inspection.{function}", failure)
+    core.resume_scheduler()
+    assert run_request(core) == name
+    core.log.exception.assert_called_with(f"pinfold: {error}")
+
+
+@pytest.mark.parametrize("calls", [1, 2])
+def test_postponed_comparison_is_charged_to_the_budget(start, monkeypatch, calls):
+    """Each checksum takes 3 s, which a pause of a minute repays."""
+    core = start()
+    pause_s = 0
+    monkeypatch.setattr(
+        "pinfold.engines.identity.comparison_budget.monotonic",
+        lambda: 10**9 + 3 * count_comparisons(core) + pause_s,
+    )
+    for name in ["initial"] + ["private"] * calls:
+        core.call("write", 0)
+        assert run_request(core) == name
+    pause_s = 60
+    assert run_request(core) == "initial"
+    core.call("write", 0)
+    assert (run_request(core), count_comparisons(core)) == ("private", 2)
+
+
+def test_reset_replaces_a_postponed_comparison(start, budget):
+    core = start()
+    core.call("write", 0)
+    run_request(core)
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"
+    budget.return_value = True
+    run_request(core)
+    assert (count_comparisons(core), core.scheduler.resets) == (1, 1)
+
+
+def test_reset_that_finds_no_name_is_not_repeated(start, budget):
+    core = start(enable_eplb=True)
+    core.call("write", 0)
+    run_request(core)
+    core.scheduler.reset_prefix_cache()
+    run_request(core)
+    budget.return_value = True
+    assert (run_request(core), core.scheduler.resets) == ("private", 1)
+
+
+def test_resume_before_any_computation_replaces_a_postponed_comparison(start, budget):
+    core = start()
+    core.call("write", 0)
+    assert name_next_request(core) == "private"
+    core.resume_scheduler()
+    assert run_request(core) == "initial"
+    budget.return_value = True
+    run_request(core)
+    assert (count_comparisons(core), core.scheduler.resets) == (1, 0)
+
+
+def test_server_takes_no_samples(start_in_program):
+    from pinfold.engines.vllm.inspection import _sample_worker
+
+    core = start_in_program("EngineCoreProc")
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"
+    assert _sample_worker not in core.model_executor.calls
+
+
+def test_programs_engine_without_lora_needs_no_manager_of_adapters(start_in_program):
+    core = start_in_program()
+    for worker in core.workers:
+        del worker.model_runner.lora_manager
+    core.scheduler.reset_prefix_cache()
+    assert run_request(core) == "initial"

@@ -3,6 +3,7 @@
 import os
 import shutil
 from itertools import count
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -324,3 +325,75 @@ def test_renamed_reader_or_list_of_adapters_is_refused(core, monkeypatch):
     monkeypatch.delattr("vllm.lora.worker_manager.WorkerLoRAManager._load_adapter")
     with pytest.raises(RuntimeError, match="has no _load_adapter"):
         watch_reads(other)
+
+
+def test_renamed_list_of_slots_is_refused(core):
+    from pinfold.engines.vllm.lora_reads import watch_reads
+
+    del core.workers[0].model_runner.lora_manager._adapter_manager.lora_index_to_id
+    with pytest.raises(RuntimeError, match="has no lora_index_to_id"):
+        watch_reads(core.workers[0])
+
+
+def test_unknown_call_passes_over_an_adapter_that_was_not_read_from_files(core, make_adapter):
+    lora = make_adapter()
+    subclass = type("TensorRequest", (type(lora),), {})
+    core.call("add_lora", subclass(lora.lora_name, 1, lora.lora_path))
+    core.call("apply_model")
+    assert serve(core, lora) == (None, None)
+    assert get_warning(core).endswith("it was not read from files")
+
+
+def test_unknown_call_that_writes_to_an_adapter_ends_its_sharing(core, make_adapter):
+    lora = make_adapter()
+    serve(core, lora)
+    core.call(lambda _: train(core, lora))
+    assert serve(core, lora) == (None, None)
+
+
+class Slots:
+    """Gives one worker two empty slots for adapters on its device."""
+
+    def __init__(self, core):
+        import torch
+
+        self.weights = torch.zeros(2, 4)
+        manager = core.workers[1].model_runner.lora_manager._adapter_manager
+        manager.modules["layer"] = SimpleNamespace(lora_a_stacked=(self.weights,))
+        self._numbers = manager.lora_index_to_id = [None, None]
+
+    def move(self, lora, slot):
+        """The slot None evicts the adapter."""
+        self._numbers[:] = [None, None]
+        self.weights.zero_()
+        if slot is not None:
+            self._numbers[slot] = lora.lora_int_id
+            self.weights[slot] = 1
+
+
+@pytest.mark.parametrize("moves", [[None, 0], [0, None, 1]], ids=str)
+def test_adapter_is_shared_in_any_slot_until_a_write_to_it(core, make_adapter, moves):
+    slots = Slots(core)
+    lora = make_adapter()
+    names = serve(core, lora)
+    for slot in moves:
+        slots.move(lora, slot)
+        core.call("apply_model")
+        assert serve(core, lora) == names != (None, None)
+    slots.weights[moves[-1]] = 2
+    core.call("apply_model")
+    assert serve(core, lora) == (None, None)
+
+
+def test_slot_is_not_read_while_the_weights_sleep(core, make_adapter):
+    slots = Slots(core)
+    lora = make_adapter()
+    names = serve(core, lora)
+    slots.move(lora, 0)
+    core.call("apply_model")
+    core.model_executor.sleeping_tags.add("weights")
+    slots.weights.zero_()
+    core.call("apply_model")
+    slots.move(lora, 0)
+    core.model_executor.sleeping_tags.clear()
+    assert serve(core, lora) == names != (None, None)

@@ -208,3 +208,53 @@ def test_engine_remembers_only_its_recent_names(monkeypatch):
     for name in "abac":
         names.identify(SimpleNamespace(mm_features=[Mock(identifier=name)]))
     assert list(names._contents) == ["a", "c"]
+
+
+@pytest.fixture
+def warn(monkeypatch):
+    log = Mock()
+    monkeypatch.setattr("pinfold.engines.vllm.reuse.log", log)
+    return log.warning_once
+
+
+def test_one_name_with_a_second_content_makes_a_request_bypass_with_a_warning(warn):
+    import torch
+
+    checker = make_checker()
+
+    def is_covered(value):
+        fixed = make_feature("a", 0, torch.ones(3))
+        changing = make_feature("b", 9, torch.full([3], value))
+        return checker.examine(make_request(fixed, changing)).are_covered()
+
+    assert is_covered(1)
+    warn.assert_not_called()
+    assert not is_covered(2)
+    assert "a UUID that names several inputs" in warn.call_args.args[0]
+
+
+def test_readable_image_that_is_named_by_a_counter_bypasses_with_a_warning(warn):
+    import torch
+
+    from pinfold.engines.vllm.reuse import InputChecker
+
+    config = Mock()
+    config.model_config.multimodal_config.mm_processor_cache_gb = 0
+    config.cache_config.enable_prefix_caching = False
+    request = make_request(make_feature("a", 0, torch.ones(3)))
+    assert not InputChecker(config).examine(request).are_covered()
+    assert "--mm-processor-cache-gb 0" in warn.call_args.args[1]
+
+
+def test_item_that_vllm_has_processed_again_is_hashed_once_more(monkeypatch):
+    import torch
+
+    from pinfold.engines.vllm import media
+
+    checksum = Mock(wraps=media.compute_tensor_checksums)
+    monkeypatch.setattr(media, "compute_tensor_checksums", checksum)
+    checker = make_checker()
+    first, second = (make_feature("a", 0, torch.ones(3)) for _ in range(2))
+    for feature in (first, second, second):
+        assert checker.examine(make_request(feature)).are_covered()
+    assert checksum.call_count == 2
