@@ -95,3 +95,37 @@ def test_flush_keeps_a_private_name_and_warns_once(tmp_path, caplog):
         server.record_checksum(SECOND)
         names.add(server.name)
     assert len(names) == caplog.text.count("their version is unknown") == 1
+
+
+def test_each_possible_change_of_unnamed_weights_gives_another_private_name(tmp_path):
+    server = start_server(None, revision_file=str(tmp_path / "revision"))
+    partial = FIRST._replace(gap="a test")
+    changes = [
+        lambda: server.record_update("a test"),
+        lambda: server.record_update("a test"),
+        lambda: server.record_checksum(None),
+        lambda: server.record_checksum(None),
+        lambda: server.record_checksum(SECOND),
+        lambda: server.record_checksum(partial),
+        lambda: server.record_checksum(partial, is_clear=True),
+        lambda: server.record_checksum(partial, is_clear=True),
+    ]
+    names = set()
+    for number, change in enumerate(changes):
+        change()
+        assert read_revision(server) == "private"
+        assert server.name not in names, number
+        names.add(server.name)
+
+
+def test_revision_file_names_each_update_that_a_partial_checksum_misses(tmp_path):
+    file = tmp_path / "revision"
+    partial = FIRST._replace(gap="a test")
+    server = start_server(partial, revision_file=str(file))
+    for revision in ("v1", "v2"):
+        server.record_update("a test")
+        server.record_failed_update()
+        server.record_update("a retry")
+        wait_until(lambda text=revision: file.write_text(text) and server.has_new_revision())
+        server.record_checksum(partial, is_clear=True)
+        assert read_revision(server) == revision

@@ -2,6 +2,8 @@
 
 import importlib
 import sys
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +12,7 @@ from tests.engines.test_sglang import (  # noqa: F401  fixtures
     KEYS,
     PAGE,
     PAGES,
+    build_storage,
     make_mamba_pool,
     storage_factory,
     store_pages,
@@ -139,6 +142,53 @@ def test_load_that_an_update_overtakes_is_a_miss(storage_factory, monkeypatch):
 
     monkeypatch.setattr(storage._chunks, "load", load_during_update)
     assert not any(storage.batch_get_v1(KEYS, torch.arange(PAGE * PAGES)))
+
+
+@pytest.mark.parametrize(
+    ("version", "is_multimodal", "transport", "warns"),
+    [
+        ("0.5.23", True, "cuda_ipc", True),
+        ("0.5.23", True, "cpu", False),
+        ("0.5.23", False, "cuda_ipc", False),
+        ("1.0.1", True, "cuda_ipc", False),
+    ],
+)
+def test_server_warns_if_it_trusts_hashes_of_images_that_it_cannot_read(
+    storage_factory, monkeypatch, caplog, version, is_multimodal, transport, warns
+):
+    from sglang.srt.configs.model_config import ModelConfig
+
+    multimodal = property(lambda _: is_multimodal, lambda *_: None)
+    monkeypatch.setattr(ModelConfig, "is_multimodal", multimodal, raising=False)
+    monkeypatch.setattr(ModelConfig, "_resolved_model_arch", "LlamaForCausalLM", raising=False)
+    monkeypatch.setattr("pinfold.engines.sglang.storage.__version__", version)
+    storage_factory(resolved={"mm_feature_transport": transport})
+    assert ("cannot see the images of requests with mm_hashes" in caplog.text) == warns
+
+
+def test_clear_outside_a_server_starts_an_empty_private_cache(empty_tenant_options):
+    with closing(build_storage(**empty_tenant_options, revision="v1")) as storage:
+        for _ in range(2):
+            assert store_pages(storage).batch_exists(KEYS) == PAGES
+            storage.clear()
+            assert storage.batch_exists(KEYS) == 0
+
+
+@pytest.mark.parametrize(
+    ("worker", "missing"),
+    [(object(), "tp_worker.model_runner"), (SimpleNamespace(model_runner=object()), "gpu_id")],
+    ids=["worker", "runner"],
+)
+def test_renamed_state_of_the_worker_is_refused(worker, missing):
+    from pinfold.engines.sglang.survey import Scheduler, describe_device_formats
+
+    class StartingScheduler(Scheduler):
+        def __init__(self):
+            self.tp_worker = worker
+            describe_device_formats()
+
+    with pytest.raises(RuntimeError, match=f"has no {missing}"):
+        StartingScheduler()
 
 
 def test_decode_offloading_warns_at_start(storage_factory, caplog):

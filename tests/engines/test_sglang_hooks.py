@@ -166,6 +166,29 @@ def test_only_a_hash_that_is_not_the_contents_changes():
     assert receive(object(), 1) == 1, "the feature is in a GPU's pool"
 
 
+def test_batch_changes_each_hash_once_and_only_if_a_client_may_have_chosen_it():
+    import torch
+    from sglang.srt.managers import io_struct
+
+    from pinfold.engines.sglang.media import add_content_to_media_hashes
+
+    tensor = torch.ones(2)
+
+    def make_item(**fields):
+        return Mock(**{"hash": 1, "identity": None, "feature": tensor} | fields)
+
+    changed = [make_item(), make_item(feature=None, precomputed_embeddings=tensor)]
+    kept = [
+        make_item(hash=None),
+        make_item(identity="of a processor"),
+        make_item(feature=[]),
+        make_item(feature=[tensor, object()]),
+    ]
+    samples = [SimpleNamespace(mm_inputs=Mock(mm_items=changed + kept)) for _ in range(2)]
+    add_content_to_media_hashes(io_struct.BatchTokenizedGenerateReqInput(batch=samples))
+    assert [item.set_hash.call_count for item in changed + kept] == [1, 1, 0, 0, 0, 0]
+
+
 @pytest.fixture
 def server_context(model, monkeypatch):
     """The arguments of a server with one rank."""
