@@ -1,8 +1,9 @@
 """Which functions and settings the adapter accepts when it examines a model. No model runs."""
 
+import sys
 from functools import cache, partial, partialmethod
 from importlib import import_module
-from importlib.util import find_spec
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
 
 import pytest
 
@@ -11,6 +12,7 @@ if not all(map(find_spec, ("torch", "transformers", "peft"))):
 
 import torch
 
+from pinfold.engines.transformers import patches
 from pinfold.engines.transformers.live_model import _describe_reduced_precision
 from pinfold.engines.transformers.models import Uncacheable, find_package, find_reason_not_to_reuse
 from pinfold.engines.transformers.patches import PatchFinder
@@ -178,3 +180,31 @@ def test_token_types_without_pixels_are_a_prompt_of_text():
     ids = torch.tensor([[5, 6, 7]])
     prompt = read_prompt(build_model("Qwen3-VL"), ids, None, {"mm_token_type_ids": 0 * ids})
     assert (prompt.tokens, prompt.images.spans) == ([5, 6, 7], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "is_patch"),
+    [
+        ("used_directly", True),
+        ("used_by_name", True),
+        ("__matmul__", True),
+        ("never_used", False),
+        ("__never_used", False),
+        ("never_used__", False),
+    ],
+)
+def test_method_is_a_patch_only_as_an_operator_or_if_the_code_names_it(
+    model, finder, monkeypatch, tmp_path, name, is_patch
+):
+    file = tmp_path / "modeling.py"
+    file.write_text('def run(mlp):\n    return mlp.used_directly(1), getattr(mlp, "used_by_name")')
+    module = module_from_spec(spec_from_file_location("modeling", file))
+    monkeypatch.setitem(sys.modules, "modeling", module)
+    monkeypatch.setattr(patches, "SHARED_MODULES", ["modeling"])
+    monkeypatch.setattr(f"{LLAMA}.LlamaMLP.{name}", lambda _: None, raising=False)
+    assert finder.find_patch(model) == f"LlamaMLP.{name}" * is_patch
+
+
+def test_operator_that_a_program_adds_to_tensors_is_a_patch(model, finder, monkeypatch):
+    monkeypatch.setattr(torch.Tensor, "__rdivmod__", double, raising=False)
+    assert finder.find_patch(model) == "Tensor.__rdivmod__"

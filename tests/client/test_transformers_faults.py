@@ -16,17 +16,19 @@ from pinfold.backends.tiers import dram
 from pinfold.client.calls import to_group_id
 from pinfold.core.client.calls import Failed, GetGroup
 from pinfold.core.errors import Refusal
-from pinfold.engines.transformers import transfers
+from pinfold.engines.transformers import layers, transfers
 from pinfold.processes.cluster import ClusterOptions
 from pinfold.testing.chaos.cluster import ChaosCluster
 from tests.client.test_transformers_adapter import (  # noqa: F401  fixtures
     cache_fixture,
+    list_engine_warnings,
     make_prefix_cache,
     short_pieces,
     single_torch_thread,
 )
 from tests.support.architectures import (
     CallAtToken,
+    add_probe,
     ask,
     build_model,
     draw_tokens,
@@ -257,3 +259,34 @@ def test_batch_has_at_most_its_bytes_and_one_run(sizes, lengths):
     chunks = [[torch.zeros(size, dtype=torch.uint8)] for size in sizes]
     batches = transfers._split_into_batches(chunks, bytes_max=100)
     assert [len(chunks[batch]) for batch in batches] == lengths
+
+
+def test_pass_that_stops_between_two_layers_stores_none_of_its_chunks(cache, monkeypatch, caplog):
+    """The first pass after the hit ends within the sixth chunk."""
+    model = get_model("Llama-3")
+    first_mlp = model.model.layers[0].mlp
+    forward = type(first_mlp).forward
+    passes = []
+
+    def compute(layer, hidden):
+        if layer is first_mlp and passes:
+            passes.pop(0)()
+        return forward(layer, hidden)
+
+    add_probe(monkeypatch, type(first_mlp), "forward", compute)
+    cached = make_prefix_cache(model, cache, chunk_tokens=CHUNK)
+    cached.generate(**make_inputs(PROMPT[: 4 * CHUNK + 1]), max_new_tokens=1)
+    passes += [lambda: None, press_ctrl_c]
+    with pytest.raises(KeyboardInterrupt):
+        ask(cached, PROMPT)
+    assert [ask(cached, PROMPT).hit for _ in range(2)] == [5 * CHUNK, 8 * CHUNK]
+    assert list_engine_warnings(caplog) == []
+
+
+def test_calls_on_a_closed_cache_copy_no_state_and_warn_once(monkeypatch, caplog):
+    with pinfold.LocalCache("16MiB") as cache:
+        cached = make_prefix_cache(get_model("LFM2"), cache, chunk_tokens=CHUNK)
+    monkeypatch.setattr(layers.CacheFormat, "copy_states", None)
+    assert [ask(cached, PROMPT).hit for _ in range(2)] == [0, 0]
+    (warning,) = list_engine_warnings(caplog)
+    assert "a cache call failed" in warning

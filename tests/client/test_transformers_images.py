@@ -505,3 +505,13 @@ def test_encoders_allowance_is_below_its_multiplications(name):
     )
     has_encoder = model.config.model_type != "gemma4_unified"
     assert has_encoder * multiplications / 5 <= estimate <= multiplications
+
+
+def test_recurrent_model_has_a_state_before_and_after_its_images(view):
+    viewer = view("Qwen3.5")
+    instruction = draw_tokens(5 * CHUNK + 2, seed=5)
+    image = Image(1, 2, 2)
+    prompt = viewer.make_prompt(instruction, image, draw_tokens(4 * CHUNK + 2, seed=6))
+    viewer.ask(prompt, reply=1)
+    for other, hit in (image, prompt.end), (Image(2, 2, 2), 5 * CHUNK):
+        assert viewer.ask(viewer.make_prompt(instruction, other, FIRST), reply=1).hit == hit

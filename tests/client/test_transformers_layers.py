@@ -277,3 +277,10 @@ def test_warning_names_the_version_that_a_model_needs(cache, monkeypatch, caplog
     assert [ask(cached, FIRST).hit for _ in range(2)] == [0, 0]
     (warning,) = list_engine_warnings(caplog)
     assert "need transformers 5.26" in warning
+
+
+def test_last_state_is_kept_if_the_branch_has_no_room_for_its_own(cache, monkeypatch):
+    monkeypatch.setattr(cached_call, "STATE_BYTES_MAX", 0)
+    cached = wrap_model("LFM2", cache)
+    prompts = DOCUMENT[:20] + FIRST[-15:], DOCUMENT[:35], DOCUMENT[:35], DOCUMENT[:20]
+    assert [ask(cached, prompt).hit for prompt in prompts] == [0, 0, 32, 0]

@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 from itertools import count
 from statistics import median
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -14,13 +15,14 @@ import torch
 import pinfold
 from pinfold.core.client.calls import GetGroup
 from pinfold.engines.identity import live_weights
-from pinfold.engines.transformers import cached_call, speeds
+from pinfold.engines.transformers import cached_call, layers, speeds
 from tests.client.test_transformers_adapter import (  # noqa: F401  a fixture
     list_engine_warnings,
     make_prefix_cache,
     single_torch_thread,
 )
 from tests.support.architectures import add_probe, build_model, draw_tokens, make_inputs
+from tests.support.engine_cluster import raise_deadline_reached
 
 CHUNK = 8
 TOKENS = 4 * CHUNK + 1
@@ -206,3 +208,96 @@ def test_call_with_images_is_neither_measured_nor_skipped():
     assert text_call.should_skip_load("node", 1, 64)
     assert not image_call.should_skip_load("node", 1, 64)
     assert not image_call.record_store(1, 64, 1.0)
+
+
+def test_fast_hit_that_ends_before_the_last_tokens_ends_the_skipping(start):
+    program = start()
+    assert program.list_hits(4, tokens=TOKENS + 2) == [False, True, True, True]
+    program.load = 0.1
+    assert program.list_hits(10, tokens=TOKENS + 2) == [False] * 8 + [True] * 2
+
+
+def test_samples_share_their_prefill_while_the_cache_is_slow(start):
+    program = start()
+    assert program.list_hits(5)[-1] is False
+    assert program.ask(do_sample=True, num_return_sequences=2) < 1.5
+
+
+def test_only_a_call_with_new_states_skips_a_store_and_it_copies_none(start, monkeypatch, caplog):
+    program = start("LFM2")
+    source = "DRAM"
+    monkeypatch.setattr(cached_call.CallTransfers, "name_source", lambda *_: source)
+    program.load = program.store = 0.1
+    assert program.list_hits(2) == [False, True]
+    source = "SSD"
+    program.load = program.store = 2
+    for _ in range(4):
+        program.ask_new()
+    source = "DRAM"
+    program.load = 0.1
+    assert (program.list_hits(1), list_engine_warnings(caplog)) == ([True], [])
+    monkeypatch.setattr(layers.CacheFormat, "copy_states", None)
+    program.ask_new()
+    assert len(list_engine_warnings(caplog)) == 1
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["evicted", "refused"])
+def test_store_that_leaves_no_chunks_does_not_measure_their_hits(start, monkeypatch, is_refused):
+    program = start()
+
+    def store_nothing(*_, **__):
+        program.stores += 1
+        program.now_s += 2 * PLAIN_S
+        if is_refused:
+            raise_deadline_reached()
+        return []
+
+    monkeypatch.setattr(pinfold.LocalCache, "store_chain", store_nothing)
+    for _ in range(6):
+        program.ask_new()
+    assert (program.stores, program.loads) == (6, 0 if is_refused else 5)
+
+
+@pytest.fixture(name="measured")
+def measured_fixture():
+    """A chunk of 64 tokens takes 0.1 s to compute, and two transfers have lost time."""
+    measured = speeds.Speeds(on_skip=lambda: None)
+    measured.record_prefill(64, 0.1)
+    for _ in range(2):
+        measured.record_transfer(64, 1.0)
+    return measured
+
+
+def test_load_that_has_stopped_early_counts_only_if_it_has_lost_time(measured):
+    call = speeds.CallTimer(measured, is_text=True)
+    for seconds in 1.0, 1.0, 1.0, 0.001:
+        call.record_load("node", 1, 64, seconds, is_whole=False)
+    assert call.should_skip_load("node", 1, 64)
+
+
+def test_fast_store_is_read_back_only_until_its_source_has_a_rate(measured):
+    call = speeds.CallTimer(measured, is_text=True)
+    for _ in range(3):
+        assert call.record_store(1, 64, 0.01)
+        call.record_read_back("node", 1, 0.01, unread_s=0)
+    assert not call.record_store(1, 64, 0.01)
+
+
+def test_prefill_includes_the_device_but_no_transfer_or_later_token(monkeypatch):
+    steps_s = []
+    monkeypatch.setattr(speeds, "monotonic", lambda: sum(steps_s))
+    measured = Mock()
+    scores = MagicMock()
+    scores[0, 0].item = lambda: steps_s.append(2)  # the device is still computing
+    call = speeds.CallTimer(measured, is_text=True)
+    [process] = call.add_logits_processor(None)
+    call.start_prefill(64)
+    steps_s += [1, 10]
+    call.record_read_back("node", 1, 10, unread_s=0)
+    for _ in range(2):
+        assert process(None, scores) is scores
+    measured.record_prefill.assert_called_once_with(64, 3)
+
+
+def test_each_probe_follows_eight_calls_that_skip(measured):
+    assert [measured.take_probe() for _ in range(18)] == ([False] * 8 + [True]) * 2
