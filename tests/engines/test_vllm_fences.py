@@ -47,3 +47,14 @@ def test_blocks_allocated_for_another_connector_are_reported_as_reused(cluster, 
     with start_engine(model, cluster.endpoint) as llm:
         llm.ask(make_prompt(1))
         assert llm.run(allocate_block_and_list_reallocated) == [5]
+
+
+def test_engine_with_an_unknown_model_runner_is_refused(monkeypatch):
+    from pinfold.engines.vllm import fences
+    from tests.engines.stand_in_core import Core
+
+    core = Core(monkeypatch)
+    monkeypatch.setattr("pinfold.engines.vllm.hooks.fences", fences)
+    monkeypatch.setattr(fences, "RUNNERS", {})
+    with pytest.raises(RuntimeError, match="could overwrite blocks that are being stored"):
+        core._hooks.fence_pending_stores()

@@ -1,7 +1,7 @@
 """When the hooks in vLLM's engine core compare the weights, and what they conclude."""
 
 from functools import partial, wraps
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -540,3 +540,18 @@ def test_programs_engine_without_lora_needs_no_manager_of_adapters(start_in_prog
         del worker.model_runner.lora_manager
     core.scheduler.reset_prefix_cache()
     assert run_request(core) == "initial"
+
+
+def test_reset_of_vllms_own_connector_compares_the_weights(start, monkeypatch):
+    """That connector holds a secondary tier."""
+    from pinfold.engines.vllm import foreign_connector
+
+    core = start()
+    monkeypatch.setattr(foreign_connector, "EngineHooks", lambda *_: core._hooks)
+    for name in ("StreamingGuard", "guard_transfer_params"):
+        monkeypatch.setattr(foreign_connector, name, Mock())
+    connector = MagicMock()
+    foreign_connector.ForeignConnector(connector, core.catalog)
+    core.workers[1].write(1)
+    connector.reset_cache()
+    assert name_next_request(core) == "private"

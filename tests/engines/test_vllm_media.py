@@ -258,3 +258,26 @@ def test_item_that_vllm_has_processed_again_is_hashed_once_more(monkeypatch):
     for feature in (first, second, second):
         assert checker.examine(make_request(feature)).are_covered()
     assert checksum.call_count == 2
+
+
+def test_keys_cover_the_middle_of_each_long_tensor_in_a_list():
+    """The text form of a long tensor has only its ends."""
+    import torch
+
+    one, other = torch.zeros(2, 2_000)
+    other[1_000] = 1
+    assert list_prefixes(make_feature("a", 0, [one])) != list_prefixes(
+        make_feature("a", 0, [other])
+    )
+
+
+def test_item_with_one_unreadable_field_bypasses():
+    import torch
+
+    feature = make_feature("a", 0, torch.ones(3))
+    feature.data["image_sizes"] = make_feature("a", 0, None).data["pixel_values"]
+    assert not make_checker().examine(make_request(feature)).are_covered()
+
+
+def test_text_request_has_no_media_to_add_to_its_keys():
+    assert make_checker().examine(make_request()).media is None
