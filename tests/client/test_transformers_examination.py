@@ -205,6 +205,14 @@ def test_method_is_a_patch_only_as_an_operator_or_if_the_code_names_it(
     assert finder.find_patch(model) == f"LlamaMLP.{name}" * is_patch
 
 
+def test_function_that_moves_to_a_used_name_becomes_a_patch(model, finder, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{LLAMA}.LlamaMLP.never_used", double, raising=False)
+        assert finder.find_patch(model) == ""
+    monkeypatch.setattr(f"{LLAMA}.LlamaMLP.__matmul__", double, raising=False)
+    assert finder.find_patch(model) == "LlamaMLP.__matmul__"
+
+
 def test_operator_that_a_program_adds_to_tensors_is_a_patch(model, finder, monkeypatch):
     monkeypatch.setattr(torch.Tensor, "__rdivmod__", double, raising=False)
     assert finder.find_patch(model) == "Tensor.__rdivmod__"
