@@ -110,3 +110,15 @@ def test_inexact_blocks_of_a_session_are_not_stored_by_a_later_request(start, is
         engine.finish()
     assert engine.serve_cold(PROMPT, max_offload_tokens=0) == [stored]
     assert engine.serve_cold([1, 2, 5, 6], max_offload_tokens=0) == [4]
+
+
+def test_inexact_blocks_of_a_session_are_not_stored_after_other_requests(start):
+    from vllm.v1.request import RequestStatus
+
+    engine = start()
+    engine.scheduler.connector._vllm_config.speculative_config = Mock()
+    session = stream_prompt(engine, 33)
+    engine.scheduler.finish_requests(session.request_id, RequestStatus.FINISHED_ABORTED)
+    for prompt in ([7], PROMPT):
+        engine.finish(engine.add(prompt))
+    assert engine.serve_cold(PROMPT, max_offload_tokens=0) == [2]
