@@ -164,6 +164,7 @@ def test_property_that_only_the_program_checks_is_refused(check, text, skipped):
         "CONFIG = {'initial_state': [1]}",
         f"results = [{CHECK}, [each]) for each in invariants]",
         f"for each in invariants: {CHECK}, [each])",
+        f"if True:\n    checks = [is_two]\n    checks = invariants\n    {CHECK}, checks)",
         f"for each in [is_two, is_small]: pass\n{CHECK}, [each])",
         "runs = [{}, {'max_states': 9}]\n" + guard(f"for kw in runs: {CHECK}, **kw)"),
         "pairs = [('goal', is_two)]\ncheck_options = dict(pairs)\n"
