@@ -230,8 +230,10 @@ def test_emptied_folder_that_another_process_took_is_busy(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["directory", "ssd"])
-def test_partly_deleted_folder_is_still_shared(tmp_path, name):
+def test_partly_deleted_folder_is_still_shared(tmp_path, name, monkeypatch):
     """The open cache holds a lock in the other subfolder, so a new one could not start."""
+    # Without its folder, the flush retries until this time is over.
+    monkeypatch.setattr("pinfold.loops.node.stopping.STALL_MS", 100)
     with open_cache(tmp_path) as first:
         shutil.rmtree(tmp_path / name)
         with open_cache(tmp_path) as second:
