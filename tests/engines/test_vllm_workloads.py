@@ -88,6 +88,16 @@ def test_batch_on_a_healthy_link_loads_every_hit(engines):
     assert trial.run(engines.measure_anew, "pinfold").declined_chunks == 0
 
 
+def test_hit_waits_for_the_virtual_time_of_its_lookup(engines, monkeypatch):
+    from benchmarks.vllm_trials import BATCH, Shape, Trial
+
+    lookup_s = 1
+    monkeypatch.setattr("benchmarks.vllm_queue_probe.LOOKUP_S", lookup_s)
+    trial = Trial([Shape(30, 1)], BATCH, "", admits_during_steps=False, seed=0)
+    [wait_s] = trial.run(engines.measure_anew, "pinfold").waits_s
+    assert wait_s > lookup_s
+
+
 @SLOW
 def test_highest_priority_waits_about_as_long_as_without_a_cache(engines):
     comparison = compare(engines, 90)
