@@ -244,7 +244,7 @@ def test_flush_ends_if_evicting_frees_no_space(tmp_path, monkeypatch):
 
     put_groups(tmp_path, "abcdefg")
     monkeypatch.setattr(Files, "_preallocate", refuse)
-    # The flush retries its write 20 times, without the default waits.
+    # The flush retries its write up to 20 times, without the default waits.
     monkeypatch.setattr("pinfold.loops.node.stopping.STALL_MS", 500)
     monkeypatch.setattr("pinfold.loops.node.stopping.RETRY_MS", 25)
     with pinfold.LocalCache("4MiB", "10GiB", tmp_path) as cache:
