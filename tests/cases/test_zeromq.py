@@ -20,6 +20,7 @@ from pinfold.core.client.state import ClientConfig
 from pinfold.core.events import PeerUnreachable, Tick
 from pinfold.core.ids import CopyId, NodeName, Peer, State, manifest_hash
 from pinfold.core.reports import Report
+from pinfold.processes.probe import find_free_port
 from pinfold.transport.base import MisuseError, WireBusy, WireClosed
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
@@ -100,9 +101,7 @@ def test_c47_messages_lost_before_connect_are_detected() -> None:
     Checks: INV-1, LIVE-1; Fencing; Reconciliation.
     """
     with ExitStack() as stack:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
+        address = f"tcp://127.0.0.1:{find_free_port()}"
         early = stack.enter_context(ClientWire("client/early", limits=LONG_TIMEOUTS))
         for number in range(20):
             early.send(address, make_node_stat_request(number))  # the server is not listening yet

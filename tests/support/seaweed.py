@@ -5,7 +5,7 @@ import os
 import select
 import socket
 import subprocess
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from pathlib import Path
 from socketserver import ThreadingTCPServer
@@ -14,9 +14,11 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
+from pinfold.processes.probe import find_free_port
 from tests.support.waiting import wait_until
 
 BUCKET = "cache"
+SERVER_PARTS = "master", "volume", "filer", "s3"
 fetch = build_opener(ProxyHandler({})).open
 
 
@@ -115,22 +117,25 @@ def run_proxy(intercept, on_bytes=bool):
             proxy.shutdown()
 
 
+def _choose_ports():
+    """Return a different free port for each of SeaweedFS's port options.
+
+    It binds them seconds later, and the kernel could give an ephemeral port to another socket.
+    """
+    names = [f"{part}.port{kind}" for part in SERVER_PARTS for kind in ("", ".grpc")]
+    ports = set()
+    while len(ports) < len(names):
+        ports.add(find_free_port())
+    return dict(zip(names, ports, strict=True))
+
+
 @contextmanager
 def run_seaweed(folder):
     """Run SeaweedFS in `folder`, and yield its process once `BUCKET` is writable."""
     from obstore.exceptions import BaseError
     from obstore.store import S3Store
 
-    with ExitStack() as stack:
-        names = [
-            f"{part}.port{kind}"
-            for part in ("master", "volume", "filer", "s3")
-            for kind in ("", ".grpc")
-        ]
-        ports = {
-            name: stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            for name in names
-        }
+    ports = _choose_ports()
     user = {
         "name": "test",
         "credentials": [{"accessKey": "dummy", "secretKey": "dummy"}],
@@ -193,7 +198,6 @@ def run_seaweed(folder):
             yield server
         finally:
             server.kill()
-            for name in names[1::2]:
-                Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{ports[name]}.sock").unlink(
-                    missing_ok=True
-                )
+            for part in SERVER_PARTS:
+                port = ports[f"{part}.port.grpc"]
+                Path(f"/tmp/seaweedfs-{part}-grpc-{port}.sock").unlink(missing_ok=True)

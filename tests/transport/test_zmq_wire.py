@@ -3,7 +3,6 @@
 import errno
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ import pytest
 from pinfold.core import requests
 from pinfold.core.events import PeerReturned
 from pinfold.core.ids import Peer
+from pinfold.processes.probe import find_free_port
 from pinfold.transport import direct
 from pinfold.transport.base import KIB, MIB, CannotBind, MisuseError, is_endpoint
 from pinfold.transport.zmq import ClientWire, ServerWire
@@ -194,12 +194,6 @@ def test_messages_received_while_sending_are_not_missed(
     wait_for_unread_input(server)
     assert len(poll_until(server, until=make_message_count_condition(100))) == 100
     assert len(poll_until(client, until=make_message_count_condition(100))) == 100
-
-
-def find_free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def test_absent_server_is_unreachable_until_it_starts(
