@@ -7,6 +7,7 @@ import pickle
 import sqlite3
 import subprocess
 import sys
+import weakref
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -210,6 +211,8 @@ class SqliteHost(AsyncHost):
     class Store(HookedStore):
         def __init__(self):
             self.db = sqlite3.connect(":memory:", check_same_thread=False)
+            # An unclosed connection warns when it is collected, which fails some later test.
+            weakref.finalize(self, self.db.close)
             self.db.execute("CREATE TABLE records (key BLOB PRIMARY KEY, value BLOB)")
 
         def items(self):
